@@ -14,15 +14,13 @@ use cluster_network::Problems;
 use component_base::{SharedClock, SharedEntropy, metrics::Metrics};
 use futures::future::BoxFuture;
 use ingress_config::{Address, AddressState, ProxyStatus, SourceRange};
+use net_utils::http_limits::{HEAD_TIMEOUT, IDLE_TIMEOUT, STALL_TIMEOUT};
+pub use net_utils::http_limits::{MAX_HEAD_BYTES, MAX_TARGET_BYTES};
 use tokio::{net::UdpSocket, sync::watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::Stream;
 
-/// The limit on the head of a request or a response. A larger request gets 431.
-pub const MAX_HEAD_BYTES: usize = 64 * 1024;
-/// The limit on a request's path and query. A longer one gets 414.
-pub const MAX_TARGET_BYTES: usize = 8 * 1024;
 /// The limit on concurrent streams per HTTP/2 connection, from clients and to backends. RFC 9113 recommends that every server
 /// allows this many.
 pub const MAX_STREAMS: u32 = 100;
@@ -133,11 +131,11 @@ impl Default for Limits {
         Self {
             max_connections: 10_000,
             tls_handshake_timeout: Duration::from_secs(10),
-            header_timeout: Duration::from_secs(10),
-            idle_timeout: Duration::from_secs(75),
+            header_timeout: HEAD_TIMEOUT,
+            idle_timeout: IDLE_TIMEOUT,
             // RFC 4787 requires this much of a NAT, so clients send keepalives at least as often.
             udp_idle_timeout: Duration::from_secs(120),
-            stall_timeout: Duration::from_secs(60),
+            stall_timeout: STALL_TIMEOUT,
             connect_timeout: Duration::from_secs(3),
             hold_timeout: Duration::from_secs(10),
             wake_timeout: Duration::from_secs(30),

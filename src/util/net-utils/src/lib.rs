@@ -10,6 +10,7 @@ pub mod connections;
 pub mod descriptors;
 mod fallback;
 pub mod http1;
+pub mod http_limits;
 #[cfg(target_os = "linux")]
 pub mod inherited;
 #[cfg(target_os = "linux")]

@@ -34,6 +34,11 @@ use crate::fairness::{Admission, PodAccount, Scheduler, Ticket};
 /// A guest that computes for this long without waiting is CPU-bound, and not a short request that happened to cross a tick.
 const CPU_BOUND_AFTER: Duration = Duration::from_micros(500);
 
+/// The CPU time for which a guest with priority waits neither for its turn nor for the container's quota.
+const PRIORITY_TIME: Duration = Duration::from_millis(100);
+/// Priority does not apply to a container that has overdrawn its quota by more than this time.
+const PRIORITY_DEBT_MAX: Duration = Duration::from_secs(1);
+
 /// An event in the scheduling of a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Activity {
@@ -102,15 +107,21 @@ impl CpuMeter {
 
     /// Drives `guest`, scheduling, charging and throttling it. All guest code must run in here, or it is never preempted.
     pub fn run<T>(&self, guest: impl Future<Output = T>) -> impl Future<Output = T> {
-        self.run_observed(guest, |_| {})
+        self.run_observed(guest, false, |_| {})
     }
 
-    /// Like [`Self::run`], and reports the guest's scheduling to `observe`.
-    pub async fn run_observed<T>(&self, guest: impl Future<Output = T>, mut observe: impl FnMut(Activity)) -> T {
+    /// Like [`Self::run`], and reports the guest's scheduling to `observe`. Only a probe has priority.
+    pub async fn run_observed<T>(
+        &self,
+        guest: impl Future<Output = T>,
+        has_priority: bool,
+        mut observe: impl FnMut(Activity),
+    ) -> T {
         let mut guest = pin!(guest);
         let mut throttle: Option<Pin<Box<Sleep>>> = None;
         let mut ticket: Option<Ticket> = None;
         let mut burst = Duration::ZERO;
+        let mut priority_time = if has_priority { PRIORITY_TIME } else { Duration::ZERO };
 
         poll_fn(|context| {
             // A nested call is a part of its caller's slice, which has been admitted and will be charged.
@@ -123,7 +134,8 @@ impl CpuMeter {
                 if let Some(sleep) = &mut throttle {
                     ready!(sleep.as_mut().poll(context));
                 }
-                throttle = self.throttle_time().map(|time| Box::pin(tokio::time::sleep(time)));
+                let wait = self.throttle_time().filter(|wait| priority_time.is_zero() || *wait > PRIORITY_DEBT_MAX);
+                throttle = wait.map(|time| Box::pin(tokio::time::sleep(time)));
                 if throttle.is_none() {
                     break;
                 }
@@ -132,7 +144,9 @@ impl CpuMeter {
             }
 
             let mut protected_until = None;
-            if ticket.is_none() {
+            if !priority_time.is_zero() {
+                protected_until = Some(std::time::Instant::now() + priority_time);
+            } else if ticket.is_none() {
                 match self.scheduler.admit(&self.pod) {
                     // Preemption is how the scheduler detects contention between Pods.
                     Admission::Uncontended if self.scheduler.is_shared() => {}
@@ -150,6 +164,7 @@ impl CpuMeter {
             let slice = || self.scheduler.ticker.keep_ticking(|| guest.as_mut().poll(context));
             let ((poll, was_preempted), used) = slice_clock::measure(|| time_slice::run(protected_until, slice));
             self.charge(used);
+            priority_time = if was_preempted { Duration::ZERO } else { priority_time.saturating_sub(used) };
             observe(Activity::Ran(used));
             if !was_preempted && poll.is_pending() {
                 observe(Activity::Blocked);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use http::{Method, StatusCode, Uri, header, uri::Scheme};
+use http::{Method, StatusCode, Uri, Version, header, uri::Scheme};
 use http_body::Body;
 use http_body_util::BodyExt;
 use hyper::{body::Incoming, service::service_fn};
@@ -19,7 +19,9 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto,
 };
+use net_utils::http_limits::MAX_TARGET_BYTES;
 use tokio::{
+    io::{self, AsyncWriteExt},
     net::TcpStream,
     time::{Instant, sleep, sleep_until, timeout},
 };
@@ -27,7 +29,14 @@ use tracing::Instrument;
 use wasmtime_wasi_http::WasiBody;
 
 use super::{
-    Request, Response, forwarded::ForwardedProto, full_body, probe::is_probe, server::HttpServer, text_response,
+    Request, Response,
+    client_timeouts::{Activity, ObservedBody},
+    connection_memory::{BUFFER_BYTES_MAX, ConnectionMemory, WINDOW_BYTES},
+    forwarded::ForwardedProto,
+    full_body,
+    probe::is_probe,
+    server::HttpServer,
+    text_response,
 };
 use crate::{
     fairness::Demand,
@@ -43,11 +52,15 @@ const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a body that is not sent, as in response to `HEAD`, is read and discarded.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
+/// The response on a connection for which there is no memory.
+const REJECTION: &[u8] =
+    b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
 
 /// An accepted connection.
 struct Connection {
     server: Arc<HttpServer>,
     socket: Arc<Socket>,
+    activity: Arc<Activity>,
     local: SocketAddr,
     client: SocketAddr,
     forwarded: ForwardedProto,
@@ -72,19 +85,32 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
         }
     };
 
+    let Some(mut memory) = ConnectionMemory::reserve(&server.invoker.container.memory) else {
+        let cause = "connections have used up their share of limits.memory; raise it or add replicas";
+        server.invoker.failures.record(FailureReason::Overloaded, cause);
+        let _ = timeout(DISCARD_TIMEOUT, reject(stream)).await;
+        return;
+    };
+
     let first_request_deadline = Instant::now() + FIRST_REQUEST_TIMEOUT;
     let _ = stream.set_nodelay(true);
     let unspecified = |_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
     let local = stream.local_addr().unwrap_or_else(unspecified);
     let client = stream.peer_addr().unwrap_or_else(unspecified);
     let forwarded = ForwardedProto::new(&stream, client.ip(), server.trusts_forwarded_proto);
+    let socket = Socket::new(stream);
+    let activity = Activity::new(socket.clone());
     let connection =
-        Arc::new(Connection { server, socket: Socket::new(stream), local, client, forwarded, offer: OnceLock::new() });
+        Arc::new(Connection { server, socket, activity, local, client, forwarded, offer: OnceLock::new() });
 
     let service = service_fn(|request| connection.clone().handle(request));
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).half_close(true);
-    builder.http2().timer(TokioTimer::new());
+    builder.http1().half_close(true).max_buf_size(BUFFER_BYTES_MAX);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_header_list_size(BUFFER_BYTES_MAX as u32)
+        .initial_connection_window_size(WINDOW_BYTES);
     let mut http = pin!(builder.serve_connection(TokioIo::new(SocketIo(connection.socket.clone())), service));
 
     // The set polls its futures only when they are woken, instead of on every request.
@@ -107,6 +133,9 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
         }
 
         let served = http.as_mut().poll(context);
+        if !memory.follow(&connection.activity) {
+            return Poll::Ready(Ok(()));
+        }
         if served.is_ready() || !needs_shutdown {
             return served;
         }
@@ -123,13 +152,33 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
     .unwrap_or_else(|error| tracing::debug!(%error, "connection failed"));
 }
 
+async fn reject(mut stream: TcpStream) -> io::Result<u64> {
+    stream.write_all(REJECTION).await?;
+    stream.shutdown().await?;
+    // Closing a socket that has unread data would reset the connection, and discard the response.
+    io::copy(&mut stream, &mut io::sink()).await
+}
+
 impl Connection {
-    async fn handle(self: Arc<Self>, request: http::Request<Incoming>) -> Result<Response, Infallible> {
+    async fn handle(
+        self: Arc<Self>,
+        request: http::Request<Incoming>,
+    ) -> Result<http::Response<ObservedBody<WasiBody>>, Infallible> {
         let runtime = &self.server.invoker.container.runtime;
+        let version = request.version();
+        let exchange = self.activity.begin(version);
+
+        // A gRPC stream may have nothing to send for any time.
+        let is_grpc = version == Version::HTTP_2
+            && request
+                .headers()
+                .get(header::CONTENT_TYPE)
+                .is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
         // The default body is empty and takes no allocation.
         let mut request = request.map(|body| match body.is_end_stream() {
             true => WasiBody::default(),
-            false => body.map_err(Into::into).boxed_unsync(),
+            false if is_grpc => body.map_err(Into::into).boxed_unsync(),
+            false => self.activity.begin(version).receive(body).map_err(Into::into).boxed_unsync(),
         });
         if self.forwarded.is_https(request.headers(), &runtime.config.runtime_dir) {
             request.extensions_mut().insert(Scheme::HTTPS);
@@ -145,14 +194,15 @@ impl Connection {
         if let Some(offer) = offer.as_ref().filter(|_| !is_local) {
             offer.add_to(response.headers_mut());
         }
-        Ok(response)
+        Ok(response.map(|body| exchange.send(body)))
     }
 
-    /// Resolves some time after the client has disconnected or the container has exited.
+    /// Resolves some time after the client has disconnected or stalled, or the container has exited.
     async fn abandoned(&self) {
         tokio::select! {
             () = self.socket.read_closed().then(|()| sleep(HALF_CLOSE_TIMEOUT)) => {}
             () = self.server.invoker.kill.cancelled().then(|()| sleep(LINGER)) => {}
+            () = self.activity.timed_out(&self.server.invoker) => {}
         }
     }
 }
@@ -166,6 +216,9 @@ pub(super) async fn respond(
 ) -> Response {
     let received_at = (!is_probe(&request)).then(|| server.count_request());
 
+    if request.uri().path_and_query().is_some_and(|target| target.as_str().len() > MAX_TARGET_BYTES) {
+        return text_response(StatusCode::URI_TOO_LONG, "the path and query are too long\n");
+    }
     let Some(uri) = absolute_uri(&request, local) else {
         return text_response(StatusCode::BAD_REQUEST, "invalid Host header\n");
     };

@@ -1,8 +1,8 @@
 //! Assigns the requests for one component to instances, and retries those that failed through no fault of their own.
 
-use std::{num::NonZeroU32, pin::pin, sync::Arc};
+use std::{num::NonZeroU32, pin::pin, sync::Arc, time::Duration};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{
     Chain, Request, Response,
@@ -10,7 +10,7 @@ use super::{
     exchange, failure_response,
     lease::{Lease, Leases, Outcome, Termination},
     offers::{Offer, Offers},
-    probe::request_class,
+    probe::{self, is_probe},
     replay::ReplayableRequest,
     streams::{Occupancy, StartedRequest},
     worker,
@@ -19,8 +19,11 @@ use crate::{
     container::spec::HttpOptions,
     loader::HandlerCode,
     memory::{Evictable, Policy},
-    trigger::invocation::{Assignment, Callee, FailureReason, InFlight, RequestClass, Reuse},
+    trigger::invocation::{Assignment, Callee, FailureReason, InFlight, Origin, RequestClass, Reuse},
 };
+
+/// How long a probe waits for a pooled instance before it gets one of its own.
+const PROBE_POOL_WAIT: Duration = Duration::from_millis(250);
 
 /// The handler of one HTTP component.
 pub(super) struct Handler {
@@ -35,7 +38,7 @@ struct Admitted {
     request: ReplayableRequest,
     class: RequestClass,
     chain: Option<Chain>,
-    is_nested: bool,
+    origin: Origin,
     in_flight: InFlight,
     occupancy: Occupancy,
 }
@@ -83,18 +86,18 @@ impl Handler {
     /// ```
     async fn try_handle(self: &Arc<Self>, request: Request, chain: Option<Chain>) -> Result<Response, FailureReason> {
         let invoker = &self.callee.invoker;
-        let is_nested = chain.as_ref().is_some_and(Chain::is_nested);
+        let origin = probe::origin(&request, chain.as_ref());
         // An instance keeps the memory policy of its first request, so a nested call needs its own.
-        let reuse = self.callee.reuse().filter(|_| !is_nested);
-        let class = request_class(&request);
+        let reuse = self.callee.reuse().filter(|_| origin != Origin::Nested);
+        let class = RequestClass { is_probe: is_probe(&request), has_priority: origin == Origin::Kubelet };
 
         // Queued. The request keeps its permit and its in-flight marker across all attempts, so a retry is not admitted twice.
-        let in_flight = invoker.begin_request()?;
+        let in_flight = invoker.begin_http_request(origin)?;
         let queued_at = Instant::now();
-        let queue = pin!(self.callee.acquire_permit(is_nested));
+        let queue = pin!(self.callee.acquire_permit(origin));
         let occupancy = Occupancy::new(invoker.wait_in_queue(queued_at, queue).await?);
         let admitted =
-            Admitted { request: ReplayableRequest::new(request), class, chain, is_nested, in_flight, occupancy };
+            Admitted { request: ReplayableRequest::new(request), class, chain, origin, in_flight, occupancy };
 
         // The wait for an instance has the same queue timeout.
         let mut attempt = self.start(&admitted, reuse, queued_at).await?;
@@ -114,9 +117,9 @@ impl Handler {
                         _ => {}
                     }
                     let started = StartedRequest {
-                        callee: &self.callee,
+                        handler: self,
                         head: admitted.request.head(),
-                        is_nested,
+                        origin,
                         occupancy: &admitted.occupancy,
                         leases: &leases,
                     };
@@ -176,16 +179,21 @@ impl Handler {
         let Some(reuse) = reuse else {
             let evictable = Evictable::default();
             evictable.set(admitted.request.is_retriable());
-            let policy = if admitted.is_nested { Policy::NestedRequest } else { Policy::Request(evictable.clone()) };
-            let queue = pin!(self.callee.single_use_instance(policy));
+            let queue = pin!(self.callee.single_use_instance(admitted.origin.policy(evictable.clone())));
             return Ok(self.start_in(invoker.wait_in_queue(queued_at, queue).await?, admitted, Some(evictable)));
         };
 
         let queue = pin!(self.callee.pooled_instance(reuse, admitted.class));
+        // The head of the queue is no help while all instances have long requests.
+        let reserved = async {
+            sleep(PROBE_POOL_WAIT).await;
+            Box::pin(self.callee.single_use_instance(Policy::Priority)).await
+        };
         tokio::select! {
             biased;
             attempt = self.join_running_instance(admitted), if self.code.is_http_p3() => Ok(attempt),
             assignment = invoker.wait_in_queue(queued_at, queue) => Ok(self.start_in(assignment?, admitted, None)),
+            assignment = reserved, if admitted.class.has_priority => Ok(self.start_in(assignment?, admitted, None)),
         }
     }
 
@@ -196,9 +204,10 @@ impl Handler {
         evictable: Option<Evictable>,
     ) -> Attempt {
         assignment.state().http_hooks.set_chain(admitted.chain.clone());
+        assignment.has_priority = admitted.class.has_priority;
         let leases = Leases::new();
         let (job, attempt) = admitted.attempt(&leases, evictable, assignment.is_reuse());
-        worker::start(self.clone(), assignment, leases, job, admitted.is_nested);
+        worker::start(self.clone(), assignment, leases, job, admitted.origin == Origin::Nested);
         attempt
     }
 

@@ -14,7 +14,9 @@ mod assets;
 #[cfg(test)]
 mod budget_tests;
 mod call;
+mod client_timeouts;
 mod connection;
+mod connection_memory;
 mod container;
 mod exchange;
 mod forwarded;

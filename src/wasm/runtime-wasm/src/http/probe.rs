@@ -8,8 +8,8 @@ use http_body_util::BodyExt;
 use tokio_util::task::AbortOnDropHandle;
 use wasmtime_wasi_http::WasiBody;
 
-use super::{HttpServer, Request, connection};
-use crate::trigger::invocation::RequestClass;
+use super::{Chain, HttpServer, Request, connection};
+use crate::trigger::invocation::Origin;
 
 /// The kubelet reads this much of a response's body.
 const BODY_BYTES_MAX: usize = 10 << 10;
@@ -25,8 +25,14 @@ pub(super) fn is_probe(request: &Request) -> bool {
 }
 
 /// A long queue must not fail a liveness probe. Any client can send the `User-Agent`, so that alone gives no priority.
-pub(super) fn request_class(request: &Request) -> RequestClass {
-    RequestClass { is_probe: is_probe(request), has_priority: request.extensions().get::<Probe>().is_some() }
+pub(super) fn origin(request: &Request, chain: Option<&Chain>) -> Origin {
+    if chain.is_some_and(Chain::is_nested) {
+        Origin::Nested
+    } else if request.extensions().get::<Probe>().is_some() {
+        Origin::Kubelet
+    } else {
+        Origin::External
+    }
 }
 
 impl HttpServer {

@@ -7,14 +7,14 @@ use http_body_util::BodyExt;
 use wasmtime_wasi::p2::pipe::{MemoryInputPipe, MemoryOutputPipe};
 use wasmtime_wasi_http::WasiBody;
 
-use super::{Chain, Request, Response, failure_response, full_body, text_response};
+use super::{Chain, Request, Response, failure_response, full_body, probe, text_response};
 use crate::{
     instance::InstanceOptions,
     loader::CommandPre,
     memory::Reservation,
     trigger::{
         command,
-        invocation::{Callee, FailureReason},
+        invocation::{Callee, FailureReason, Origin},
     },
 };
 
@@ -39,15 +39,16 @@ impl WagiHandler {
     /// `route_variables` are the variables that depend on the matched route.
     pub async fn handle(&self, request: Request, route_variables: Vec<(String, String)>, chain: Chain) -> Response {
         let invoker = &self.callee.invoker;
+        let origin = probe::origin(&request, Some(&chain));
         let (head, body) = request.into_parts();
         let respond = async {
-            let _in_flight = invoker.begin_request()?;
+            let _in_flight = invoker.begin_http_request(origin)?;
             let Some((body, _reservation)) = invoker.wait_for_guest(self.read_body(body)).await?? else {
                 return Ok(text_response(StatusCode::PAYLOAD_TOO_LARGE, "the request body is too large\n"));
             };
 
             let variables = [cgi_variables(&head, body.len()), route_variables].concat();
-            let output = self.run(self.arguments(&head), variables, body, chain).await?;
+            let output = self.run(self.arguments(&head), variables, body, chain, origin).await?;
             parse_response(&output).map_err(|cause| invoker.failures.record(FailureReason::NoResponse, cause))
         };
 
@@ -86,10 +87,11 @@ impl WagiHandler {
         variables: Vec<(String, String)>,
         stdin: Vec<u8>,
         chain: Chain,
+        origin: Origin,
     ) -> Result<bytes::Bytes, FailureReason> {
         let invoker = &self.callee.invoker;
         let failures = &invoker.failures;
-        let (limiter, _permits) = self.callee.admit(chain.is_nested()).await?;
+        let (limiter, _permits) = self.callee.admit(origin).await?;
 
         let stdout = MemoryOutputPipe::new(BODY_BYTES_MAX);
         let pipe = stdout.clone();

@@ -59,6 +59,9 @@ async fn run(handler: Arc<Handler>, mut assignment: Assignment, leases: Leases, 
 
     match result {
         Ok(_in_flight) => {
+            if assignment.has_priority {
+                callee.invoker.container.memory.record_probe(assignment.state().limiter.allocated());
+            }
             leases.terminate(Termination::Retired);
             if leases.is_reusable() {
                 assignment.release(callee);

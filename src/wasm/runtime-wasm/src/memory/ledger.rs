@@ -9,6 +9,7 @@
 //!    can be retried. If it still stalls, it is out of memory.
 //! 4. If the largest instance hangs while others wait, it becomes *dormant*: until it allocates again, rule 1 disregards it
 //!    for instances that are already running.
+//! 5. All instances except the largest leave room for the connections, and for a probe if the container has had one.
 
 use std::{
     collections::BTreeMap,
@@ -24,6 +25,8 @@ use wasm_capabilities::OutOfMemory;
 /// How far host memory may take a container over its limit. Host allocations cannot wait, so without a margin one request
 /// that fills the limit would fail the small allocations of all others.
 const HOST_MARGIN_BYTES: u64 = 4 << 20;
+/// Connections may take one in this many bytes of the limit, or [`HOST_MARGIN_BYTES`] if that is more.
+const CONNECTION_SHARE_DIVISOR: u64 = 4;
 
 /// Increases with every account, so it also orders them by age.
 pub(super) type AccountId = u64;
@@ -37,8 +40,8 @@ pub(crate) enum Policy {
     Command,
     /// It waits.
     Request(Evictable),
-    /// It waits, but is exempt from rules 1 and 2 because other instances of the container are waiting for it.
-    NestedRequest,
+    /// It waits, but is exempt from rules 1, 2 and 5. It serves a probe, or other instances of the container are waiting for it.
+    Priority,
 }
 
 /// Whether an instance's request can still be retried in another instance.
@@ -82,7 +85,7 @@ struct Entry {
 
 impl Entry {
     fn is_running(&self) -> bool {
-        self.held > 0 || matches!(self.policy, Policy::NestedRequest)
+        self.held > 0 || matches!(self.policy, Policy::Priority)
     }
 
     fn is_evictable(&self) -> bool {
@@ -97,6 +100,9 @@ pub(super) struct Ledger {
     request: u64,
     guest_bytes: u64,
     host_bytes: u64,
+    connection_bytes: u64,
+    /// The size of the smallest instance that has served a probe.
+    probe_bytes: Option<u64>,
     peak_bytes: u64,
     accounts: BTreeMap<AccountId, Entry>,
     next_id: AccountId,
@@ -128,7 +134,7 @@ impl Ledger {
     }
 
     pub fn used(&self) -> u64 {
-        self.guest_bytes.saturating_add(self.host_bytes)
+        self.guest_bytes.saturating_add(self.host_bytes).saturating_add(self.connection_bytes)
     }
 
     pub fn peak(&self) -> u64 {
@@ -140,12 +146,19 @@ impl Ledger {
         self.accounts.values().filter(|entry| entry.held > 0 || entry.pending.is_none()).count()
     }
 
-    /// Applies rule 1 to instances of the average size.
+    /// Applies rules 1 and 5 to instances of the average size.
     pub fn instances_fitting(&self) -> u64 {
         // Only new instances hold nothing, and they are waiting.
         let instances = if self.has_waiters() { self.instances() } else { self.accounts.len() };
-        let average = self.guest_bytes / instances.max(1) as u64;
-        self.limit / 2 / average.max(1) + 1
+        let average = (self.guest_bytes / instances.max(1) as u64).max(1);
+        (self.limit / 2).min(self.room_beside(average)) / average + 1
+    }
+
+    /// Returns the bytes that rule 5 allows to the other instances if the largest has this size.
+    fn room_beside(&self, largest: u64) -> u64 {
+        let probe = self.probe_bytes.unwrap_or(0);
+        // The largest may still grow to the size of a probe.
+        self.limit.saturating_sub(largest.max(probe) + probe + self.connection_bytes + self.host_bytes)
     }
 
     pub fn waiters(&self) -> usize {
@@ -168,7 +181,8 @@ impl Ledger {
 
     pub fn resize_host(&mut self, from: u64, to: u64) -> Result<(), OutOfMemory> {
         let growth = to.saturating_sub(from);
-        if growth > 0 && self.used().saturating_add(growth) > self.limit.saturating_add(HOST_MARGIN_BYTES) {
+        let needed = (self.used() - self.connection_bytes).saturating_add(growth);
+        if growth > 0 && needed > self.limit.saturating_add(HOST_MARGIN_BYTES) {
             return Err(self.out_of_memory(growth));
         }
 
@@ -176,6 +190,21 @@ impl Ledger {
         self.peak_bytes = self.peak_bytes.max(self.used());
         self.settle();
         Ok(())
+    }
+
+    /// Returns how many more bytes the connections may take.
+    pub fn connection_room(&self) -> u64 {
+        (self.limit / CONNECTION_SHARE_DIVISOR).max(HOST_MARGIN_BYTES).saturating_sub(self.connection_bytes)
+    }
+
+    pub fn resize_connection(&mut self, from: u64, to: u64) {
+        self.connection_bytes = self.connection_bytes - from + to;
+        self.peak_bytes = self.peak_bytes.max(self.used());
+        self.settle();
+    }
+
+    pub fn record_probe(&mut self, bytes: u64) {
+        self.probe_bytes = Some(self.probe_bytes.map_or(bytes, |smallest| smallest.min(bytes)));
     }
 
     pub fn open(&mut self, policy: Policy) -> AccountId {
@@ -333,8 +362,17 @@ impl Ledger {
             total <= half || counted().sum::<u64>() + bytes - counted().fold(entry.held + bytes, u64::max) <= half
         };
 
+        let leaves_room = || {
+            if total <= self.room_beside(total) {
+                return true;
+            }
+            let largest = self.largest();
+            let next_largest = largest.max(entry.held + bytes);
+            entry.held == largest || total - next_largest <= self.room_beside(next_largest)
+        };
+
         total.saturating_add(self.host_bytes) <= self.limit
-            && (!matches!(entry.policy, Policy::Request(_)) || within_share())
+            && (!matches!(entry.policy, Policy::Request(_)) || (within_share() && leaves_room()))
     }
 
     fn largest(&self) -> u64 {

@@ -101,6 +101,21 @@ impl MemoryBudget {
         Ok(reservation)
     }
 
+    /// Returns how many more bytes the container's connections may take.
+    pub fn connection_room(&self) -> u64 {
+        self.ledger.lock().connection_room()
+    }
+
+    /// Changes the charge for the buffers of a connection. The caller keeps within [`Self::connection_room`].
+    pub fn resize_connection(&self, from: u64, to: u64) {
+        self.update(|ledger| ledger.resize_connection(from, to));
+    }
+
+    /// Records the size of an instance that has served a probe, so that other requests leave room for the next one.
+    pub fn record_probe(&self, bytes: u64) {
+        self.ledger.lock().record_probe(bytes);
+    }
+
     /// Opens an empty account for a new instance.
     pub fn open_account(self: &Arc<Self>, policy: Policy) -> Account {
         let is_command = matches!(policy, Policy::Command);

@@ -116,7 +116,7 @@ async fn nested_request_runs_while_its_callers_fill_their_share() {
     }
 
     assert_eq!(request(&budget, false).grow(1).now_or_never(), None);
-    assert_eq!(budget.open_account(Policy::NestedRequest).grow(1).now_or_never(), Some(Ok(())));
+    assert_eq!(budget.open_account(Policy::Priority).grow(1).now_or_never(), Some(Ok(())));
 }
 
 #[tokio::test]
@@ -163,4 +163,24 @@ async fn growth_beyond_the_slot_is_an_oom_kill_that_names_the_option() {
     assert_eq!(status.reason, "OOMKilled");
     assert!(status.message.ends_with("1Mi (--wasm-max-memory)"), "{status:?}");
     assert_eq!(budget.used(), 1 << 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_leave_room_for_a_probe_and_for_connections() {
+    let running_requests = |budget: &Arc<MemoryBudget>| {
+        let admit = || Some(request(budget, false)).filter(|account| account.grow(28 * MIB).now_or_never().is_some());
+        std::iter::from_fn(admit).collect::<Vec<_>>()
+    };
+    let budget = MemoryBudget::with_limit(Some(64 * MIB));
+    assert_eq!(running_requests(&budget).len(), 2);
+
+    budget.resize_connection(0, 10 * MIB);
+    assert_eq!(budget.used(), 10 * MIB);
+    assert_eq!(running_requests(&budget).len(), 1);
+    budget.resize_connection(10 * MIB, 0);
+
+    budget.record_probe(28 * MIB);
+    let running = running_requests(&budget);
+    assert_eq!(running.len(), 1);
+    assert_eq!(budget.open_account(Policy::Priority).grow(28 * MIB).now_or_never(), Some(Ok(())));
 }

@@ -23,9 +23,9 @@ pub(crate) struct Socket {
 }
 
 struct State {
-    /// Bytes written to TCP.
+    /// Bytes written to TCP, and then to the pipe.
     sent: u64,
-    /// Bytes read from TCP.
+    /// Bytes read from TCP, and then from the pipe.
     received: u64,
     is_shut_down: bool,
     /// The task that last waited for data from TCP.
@@ -63,6 +63,14 @@ impl Socket {
 
     pub fn is_spliced(&self) -> bool {
         self.state.lock().pipe.is_some()
+    }
+
+    pub fn bytes_sent(&self) -> u64 {
+        self.state.lock().sent
+    }
+
+    pub fn bytes_received(&self) -> u64 {
+        self.state.lock().received
     }
 
     /// Returns whether the kernel holds received bytes, which tokio may not have noticed yet.
@@ -126,10 +134,10 @@ impl AsyncRead for SocketIo {
         if let Some(pipe) = &mut state.pipe
             && state.received >= pipe.offset
         {
-            return match Pin::new(&mut pipe.stream).poll_read(context, buffer) {
-                Poll::Pending => socket.poll_failure(context).map(Err),
-                ready => ready,
-            };
+            let filled = buffer.filled().len();
+            let read = Pin::new(&mut pipe.stream).poll_read(context, buffer);
+            state.received += (buffer.filled().len() - filled) as u64;
+            return if read.is_pending() { socket.poll_failure(context).map(Err) } else { read };
         }
 
         state.reader.clone_from(context.waker());
@@ -150,11 +158,10 @@ impl AsyncWrite for SocketIo {
     ) -> Poll<io::Result<usize>> {
         let Socket { tcp, state } = &*self.0;
         let mut state = state.lock();
-        if let Some(pipe) = &mut state.pipe {
-            return Pin::new(&mut pipe.stream).poll_write_vectored(context, slices);
-        }
-
-        let length = ready!(poll_io(|| tcp.poll_write_ready(context), || tcp.try_write_vectored(slices)))?;
+        let length = ready!(match &mut state.pipe {
+            Some(pipe) => Pin::new(&mut pipe.stream).poll_write_vectored(context, slices),
+            None => poll_io(|| tcp.poll_write_ready(context), || tcp.try_write_vectored(slices)),
+        })?;
         state.sent += length as u64;
         Poll::Ready(Ok(length))
     }

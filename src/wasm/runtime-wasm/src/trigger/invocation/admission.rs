@@ -22,7 +22,7 @@ impl Admitter {
     /// Waits for the instance's memory, which is at least `expected_bytes`, and then for a slot within the Pod's share.
     pub(super) async fn admit_with(&self, policy: Policy, expected_bytes: u64) -> Admission {
         let container = &self.invoker.container;
-        let demand = if matches!(policy, Policy::NestedRequest) { Demand::Continuation } else { Demand::NewWork };
+        let demand = if matches!(policy, Policy::Priority) { Demand::Continuation } else { Demand::NewWork };
         let account = container.memory.open_account(policy);
         let bytes = self.initial_memory_bytes.max(expected_bytes);
         let limiter = Limiter::admit(account, bytes, container.instance_limit).await?;

@@ -32,6 +32,24 @@ use crate::{
 /// Maximum running requests per component, without streams. Further requests queue.
 const CONCURRENCY_MAX: usize = 256;
 
+/// Where a request comes from. Each origin has its own permits, so that none waits behind the requests of another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A client or a trigger.
+    External,
+    /// Another instance of the container, which holds a permit while it waits.
+    Nested,
+    /// A probe of this node's kubelet.
+    Kubelet,
+}
+
+impl Origin {
+    /// Returns the memory policy for an instance that serves only this request.
+    pub fn policy(self, evictable: Evictable) -> Policy {
+        if self == Self::External { Policy::Request(evictable) } else { Policy::Priority }
+    }
+}
+
 /// A component that a trigger calls.
 pub(crate) struct Callee {
     pub invoker: Arc<Invoker>,
@@ -39,9 +57,8 @@ pub(crate) struct Callee {
     pub(super) admitter: Admitter,
     reuse: Option<Reuse>,
     variable: Option<Variable>,
-    external_permits: Arc<Semaphore>,
-    /// Calls from other components have their own permits, since their callers hold one each.
-    nested_permits: Arc<Semaphore>,
+    /// Indexed by [`Origin`].
+    permits: [Arc<Semaphore>; 3],
     was_instantiated: AtomicBool,
 }
 
@@ -67,8 +84,7 @@ impl Callee {
             environment: guest.environment.clone(),
             admitter,
             variable: None,
-            external_permits: Arc::new(Semaphore::new(CONCURRENCY_MAX)),
-            nested_permits: Arc::new(Semaphore::new(CONCURRENCY_MAX)),
+            permits: std::array::from_fn(|_| Arc::new(Semaphore::new(CONCURRENCY_MAX))),
             was_instantiated: AtomicBool::new(false),
         }
     }
@@ -103,7 +119,7 @@ impl Callee {
         let _in_flight = invoker.begin_request()?;
 
         let serve = async {
-            let _permit = invoker.wait_in_queue(received_at, self.acquire_permit(false)).await?;
+            let _permit = invoker.wait_in_queue(received_at, self.acquire_permit(Origin::External)).await?;
             let mut assignment = invoker.wait_in_queue(received_at, self.any_instance()).await?;
             let reuse = self.reuse().filter(|_| assignment.is_reuse());
             assignment.state().http_hooks.set_chain(None);
@@ -136,22 +152,20 @@ impl Callee {
         result
     }
 
-    /// Queues a request that gets an instance of its own and is never evicted. `is_nested` means that another instance of the
-    /// container is waiting for it.
-    pub async fn admit(&self, is_nested: bool) -> Result<(Limiter, Permits), FailureReason> {
+    /// Queues a request that gets an instance of its own and is never evicted.
+    pub async fn admit(&self, origin: Origin) -> Result<(Limiter, Permits), FailureReason> {
         let queue = async {
-            let permit = self.acquire_permit(is_nested).await?;
-            let policy = if is_nested { Policy::NestedRequest } else { Policy::Request(Evictable::default()) };
+            let permit = self.acquire_permit(origin).await?;
+            let policy = origin.policy(Evictable::default());
             let (limiter, slot) = self.check(self.admitter.admit_with(policy, 0).await)?;
             Ok((limiter, Permits { _slot: slot, _concurrency: permit }))
         };
         self.invoker.wait_in_queue(Instant::now(), queue).await
     }
 
-    /// Waits until the component runs fewer than [`CONCURRENCY_MAX`] requests.
-    pub async fn acquire_permit(&self, is_nested: bool) -> Result<OwnedSemaphorePermit, FailureReason> {
-        let permits = if is_nested { &self.nested_permits } else { &self.external_permits };
-        permits.clone().acquire_owned().await.map_err(|_closed| FailureReason::Overloaded)
+    /// Waits until the component runs fewer than [`CONCURRENCY_MAX`] requests of this origin.
+    pub async fn acquire_permit(&self, origin: Origin) -> Result<OwnedSemaphorePermit, FailureReason> {
+        self.permits[origin as usize].clone().acquire_owned().await.map_err(|_closed| FailureReason::Overloaded)
     }
 
     async fn any_instance(&self) -> Result<Assignment, FailureReason> {
@@ -171,13 +185,14 @@ impl Callee {
                 self.new_instance(admission, variable, self.invoker.requests_per_instance)?
             }
         };
-        Ok(Assignment { instance, checkout: Some(checkout) })
+        Ok(Assignment { instance, checkout: Some(checkout), has_priority: false })
     }
 
     /// Waits for the memory and the slot of an instance that serves only one request.
     pub async fn single_use_instance(&self, policy: Policy) -> Result<Assignment, FailureReason> {
         let admission = self.admitter.admit_with(policy, 0).await;
-        Ok(Assignment { instance: self.new_instance(admission, self.variable.as_ref(), 1)?, checkout: None })
+        let instance = self.new_instance(admission, self.variable.as_ref(), 1)?;
+        Ok(Assignment { instance, checkout: None, has_priority: false })
     }
 
     fn new_instance(

@@ -41,6 +41,8 @@ pub(crate) struct Assignment {
     pub(super) instance: Instance,
     /// `None` unless the instance belongs to a pool.
     pub(super) checkout: Option<Checkout<Admitter>>,
+    /// Whether the request is a probe of the kubelet.
+    pub has_priority: bool,
 }
 
 impl Assignment {
@@ -58,7 +60,7 @@ impl Assignment {
         callee: &Callee,
         guest: impl FnOnce(&'a mut Instance) -> F,
     ) -> wasmtime::Result<T> {
-        let Self { instance, checkout } = self;
+        let Self { instance, checkout, has_priority } = self;
         instance.remaining -= 1;
         // The deadline of an instance that has been idle has passed.
         instance.store.set_epoch_deadline(1);
@@ -70,7 +72,7 @@ impl Assignment {
                 checkout.observe(activity);
             }
         };
-        callee.invoker.container.cpu.run_observed(footprint.run(guest), observe).await
+        callee.invoker.container.cpu.run_observed(footprint.run(guest), *has_priority, observe).await
     }
 
     /// Returns the instance to its pool after a call that did not trap, unless it cannot take another request.

@@ -17,6 +17,8 @@ use tokio_util::{
 };
 
 use super::{
+    Origin,
+    backlog::Backlog,
     failures::{FailureReason, Failures},
     latency::LatencyHistogram,
     streams::Streams,
@@ -75,6 +77,7 @@ pub(crate) struct Invoker {
     /// The time until the guest responds, without probes.
     pub latency: LatencyHistogram,
     pub streams: Streams,
+    backlog: Backlog,
     /// Makes the triggers stop taking events. It is a child of `kill`.
     pub drain: CancellationToken,
     /// Terminates all instances.
@@ -97,6 +100,7 @@ impl Invoker {
             requests_per_instance: options.requests_per_instance.get(),
             latency: LatencyHistogram::default(),
             streams: Streams::default(),
+            backlog: Backlog::default(),
             drain: kill.child_token(),
             kill: kill.clone(),
             in_flight: TaskTracker::new(),
@@ -132,13 +136,31 @@ impl Invoker {
         Ok(Arc::new(self.in_flight.token()))
     }
 
+    /// Registers an HTTP request for a guest. Unlike a trigger, a client can be told to come back later.
+    pub fn begin_http_request(&self, origin: Origin) -> Result<InFlight, FailureReason> {
+        match origin {
+            Origin::Kubelet => Ok(Arc::new(self.in_flight.token())),
+            Origin::External if self.backlog.is_full() => {
+                Err(self.failures.record(FailureReason::Overloaded, "requests arrive faster than the app serves them"))
+            }
+            Origin::External | Origin::Nested => self.begin_request(),
+        }
+    }
+
+    /// Returns whether requests are waiting for what others hold, and not only for a moment.
+    pub fn is_contended(&self) -> bool {
+        self.backlog.is_standing() || self.container.memory.waiters() > 0
+    }
+
     /// Bounds the time that a request has spent in queues since `queued_at`.
     pub async fn wait_in_queue<T>(
         &self,
         queued_at: Instant,
         queue: impl Future<Output = Result<T, FailureReason>>,
     ) -> Result<T, FailureReason> {
+        let mut queued = None;
         let expired = async {
+            queued = Some(self.backlog.enter());
             match self.kill.run_until_cancelled(sleep_until(queued_at + QUEUE_TIMEOUT)).await {
                 Some(()) => {
                     let cause = format_args!("no memory or instance became free within {QUEUE_TIMEOUT:?}");
@@ -149,6 +171,9 @@ impl Invoker {
         };
 
         let admitted = race(queue, expired).await??;
+        if let Some(queued) = queued {
+            queued.depart();
+        }
         if self.kill.is_cancelled() { Err(FailureReason::Cancelled) } else { Ok(admitted) }
     }
 

@@ -15,6 +15,7 @@
 //! outlives the call and an instance can serve several requests at once.
 
 mod admission;
+mod backlog;
 mod callee;
 mod failure_events;
 mod failures;
@@ -26,7 +27,7 @@ mod reuse;
 mod streams;
 
 pub(crate) use self::{
-    callee::Callee,
+    callee::{Callee, Origin},
     instance::{Assignment, Instance},
     invoker::{InFlight, Invoker},
     pool::RequestClass,

@@ -3,10 +3,16 @@
 //! A stream is mostly idle, so it holds no concurrency permit and does not count as in flight. It still holds memory, a slot and
 //! descriptors, and is admitted only while each of them leaves capacity for ordinary requests.
 
-use std::sync::{
-    Arc, Weak,
-    atomic::{AtomicUsize, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
 };
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::{Callee, Invoker};
 use crate::fairness::Parked;
@@ -15,6 +21,8 @@ use crate::fairness::Parked;
 const MEMORY_HEADROOM_DIVISOR: u64 = 8;
 /// Up to this many streams of a container do not depend on the node's free memory, like its running requests.
 const STREAMS_GUARANTEED: usize = 256;
+/// A response that has been open for this long is not expected to end soon.
+const ENDLESS_AFTER: Duration = Duration::from_secs(5);
 
 /// The resource that a stream was rejected for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -34,11 +42,17 @@ pub(crate) enum Shortage {
 pub(crate) struct Streams {
     open: AtomicUsize,
     instances: AtomicUsize,
+    last_begun: Mutex<Option<Instant>>,
 }
 
 impl Streams {
     pub(super) fn open(&self) -> usize {
         self.open.load(Relaxed)
+    }
+
+    /// Returns whether no stream is likely to make room for another one soon.
+    pub fn are_all_endless(&self) -> bool {
+        self.last_begun.lock().is_none_or(|begun| begun.elapsed() >= ENDLESS_AFTER)
     }
 }
 
@@ -67,6 +81,7 @@ impl Stream {
         let instance = shared.upgrade().map_or_else(|| StreamInstance::admit(callee), Ok)?;
         *shared = Arc::downgrade(&instance);
         streams.open.fetch_add(1, Relaxed);
+        *streams.last_begun.lock() = Some(Instant::now());
         Ok(Self { instance, _connection: connection })
     }
 }
