@@ -251,21 +251,21 @@ impl ErrorList {
 
     /// Appends an error, without deduplicating.
     pub fn push(&mut self, error: FieldError) {
-        if self.is_full() {
-            self.omitted += 1;
+        self.push_with(|| error);
+    }
+
+    /// Like [`Self::push`], for an error that is costly to build and may be omitted.
+    pub fn push_with(&mut self, error: impl FnOnce() -> FieldError) {
+        if self.kept.len() < MESSAGES_MAX {
+            self.kept.push(error());
         } else {
-            self.kept.push(error);
+            self.omitted += 1;
         }
     }
 
     /// Appends several errors, without deduplicating.
     pub fn extend(&mut self, errors: impl IntoIterator<Item = FieldError>) {
         errors.into_iter().for_each(|error| self.push(error));
-    }
-
-    /// Returns whether further errors are omitted, so that a costly search for them can stop.
-    pub fn is_full(&self) -> bool {
-        self.kept.len() >= MESSAGES_MAX
     }
 
     /// Returns whether validation passed.

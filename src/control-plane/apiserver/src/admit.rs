@@ -56,13 +56,13 @@ impl<'a> Admission<'a> {
     /// # Errors
     /// Returns the rejection of a plugin, policy or webhook, or 413 if the object is too large.
     pub async fn mutate(&self, operation: Operation, object: &mut Value, old: Option<&Value>) -> Result<(), Failure> {
-        self.check_size(object, old)?;
         costly::checkpoint().await;
 
         let name = self.object_name(Some(object));
         let options = json!({});
         let mut request = self.request(operation, &name, Some(object), old, &options);
         self.core.admission.admit(&mut request)?;
+        self.check_size(object, old)?;
         policies::mutate(&self.attributes(operation, &name), object, old).await?;
         webhooks::mutate(&self.attributes(operation, &name), object, old).await
     }

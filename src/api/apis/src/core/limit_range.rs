@@ -18,6 +18,8 @@ use crate::{
 };
 
 const TYPES: &[&str] = &["Pod", "Container", "PersistentVolumeClaim"];
+/// Each container gets the defaults of all resources.
+const RESOURCES_MAX: usize = 64;
 
 pub(crate) struct LimitRange;
 
@@ -74,6 +76,9 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         let names = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
         let resources: BTreeSet<&str> =
             names.iter().flat_map(|name| entries(item, name)).map(|(resource, _)| resource.as_str()).collect();
+        if resources.len() > RESOURCES_MAX {
+            errors.push(FieldError::too_many(&path, resources.len(), RESOURCES_MAX));
+        }
         for resource in resources {
             check_order(errors, &path, item, resource);
         }

@@ -139,8 +139,9 @@ fn resources_outside_scope<'a>(spec: &'a Value, scope: &'a str) -> impl Iterator
 fn check_scopes(spec: &Value, path: &Path, errors: &mut ErrorList) {
     let scopes = list(spec, "scopes");
     let names: HashSet<&str> = scopes.iter().filter_map(Value::as_str).collect();
-    let mut reject = |detail: &str| errors.push(FieldError::invalid(path, scopes.to_vec(), detail));
-    for scope in scopes.iter().map(|scope| scope.as_str().unwrap_or_default()) {
+    let mut reject = |detail: &str| errors.push_with(|| FieldError::invalid(path, scopes.to_vec(), detail));
+    let mut seen = HashSet::new();
+    for scope in scopes.iter().map(|scope| scope.as_str().unwrap_or_default()).filter(|scope| seen.insert(*scope)) {
         if !SCOPES.contains(&scope) {
             reject("unsupported scope");
         }
@@ -169,7 +170,7 @@ fn check_selector(spec: &Value, path: &Path, errors: &mut ErrorList) {
 
         for _ in resources_outside_scope(spec, scope) {
             let detail = "unsupported scope applied to resource";
-            errors.push(checks::rendered_error(ErrorKind::Invalid, path, &SELECTOR.render(selector), detail));
+            errors.push_with(|| checks::rendered_error(ErrorKind::Invalid, path, &SELECTOR.render(selector), detail));
         }
         if EXISTS_ONLY_SCOPES.contains(&scope) && operator != "Exists" {
             errors.push(FieldError::invalid(&field_path, operator, EXISTS_ONLY_DETAIL));

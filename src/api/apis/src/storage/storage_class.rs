@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::{
+    budget::MESSAGES_MAX,
     field::{ErrorList, FieldError, Path},
     names,
 };
@@ -68,7 +69,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
 fn check_topologies(terms: &[Value], errors: &mut ErrorList) {
     let path = Path::new("allowedTopologies");
     // Kubernetes compares each term with the earlier ones, and also with one empty term per term in the list.
-    let mut seen: Vec<BTreeMap<&str, BTreeSet<&str>>> = vec![BTreeMap::new(); terms.len()];
+    let mut seen = BTreeMap::from([(BTreeMap::new(), terms.len())]);
     for (index, term) in terms.iter().enumerate() {
         let path = path.index(index).child("matchLabelExpressions");
         let mut keys: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -82,10 +83,11 @@ fn check_topologies(terms: &[Value], errors: &mut ErrorList) {
             keys.insert(key, values);
         }
 
-        for _ in seen.iter().filter(|other| **other == keys) {
-            errors.push(FieldError::duplicate(&path, ""));
+        let equal_terms = seen.entry(keys).or_default();
+        for _ in 0..MESSAGES_MAX.min(*equal_terms) {
+            errors.push_with(|| FieldError::duplicate(&path, ""));
         }
-        seen.push(keys);
+        *equal_terms += 1;
     }
 }
 
