@@ -116,6 +116,14 @@ fn poll_failure<T>(stream: &TcpStream, mut timer: Pin<&mut Sleep>, cx: &mut Cont
     }
 }
 
+/// Returns the number of bytes that the peer has acknowledged. It shows a slow reader's progress long before the socket is writable.
+///
+/// # Errors
+/// Fails if `stream` is not a TCP socket.
+pub fn bytes_acknowledged(stream: &TcpStream) -> io::Result<u64> {
+    Ok(tcp_info(stream)?.tcpi_bytes_acked)
+}
+
 fn tcp_info(stream: &TcpStream) -> io::Result<libc::tcp_info> {
     // SAFETY: the struct consists of integers.
     let mut info: libc::tcp_info = unsafe { mem::zeroed() };

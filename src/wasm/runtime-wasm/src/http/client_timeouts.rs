@@ -25,6 +25,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const QUIET_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Replaces a timeout while other clients need what the connection holds.
 const CONTENDED_TIMEOUT: Duration = Duration::from_secs(4);
+/// Less is no progress in HTTP/2, where pings and small requests continue beside a stalled stream.
+const HTTP2_PROGRESS_BYTES: u64 = 4096;
 
 /// What the requests of a connection are doing.
 pub(super) struct Activity {
@@ -87,13 +89,14 @@ impl Activity {
     }
 
     fn wait(&self) -> Option<Wait> {
-        let transferred = self.socket.bytes_sent() + self.socket.bytes_received();
+        let transferred = || self.socket.bytes_delivered() + self.socket.bytes_received();
         if self.has_request() {
-            (self.waiting.load(Relaxed) > 0).then_some(Wait::Body { transferred })
+            let unit = if self.is_http2() { HTTP2_PROGRESS_BYTES } else { 1 };
+            (self.waiting.load(Relaxed) > 0).then(|| Wait::Body { transferred: transferred() / unit })
         } else if self.recent_bytes() > 0 && !self.is_http2() {
             Some(Wait::Head { start: self.received_before_idle.load(Relaxed) })
         } else {
-            Some(Wait::Request { transferred })
+            Some(Wait::Request { transferred: transferred() })
         }
     }
 }

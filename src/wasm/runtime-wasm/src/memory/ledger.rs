@@ -12,6 +12,7 @@
 //! 5. All instances except the largest leave room for the connections, and for a probe if the container has had one.
 
 use std::{
+    cell::OnceCell,
     collections::BTreeMap,
     sync::{
         Arc,
@@ -27,6 +28,8 @@ use wasm_capabilities::OutOfMemory;
 const HOST_MARGIN_BYTES: u64 = 4 << 20;
 /// Connections may take one in this many bytes of the limit, or [`HOST_MARGIN_BYTES`] if that is more.
 const CONNECTION_SHARE_DIVISOR: u64 = 4;
+/// The memory of closed connections is passed to waiting instances in steps of this size.
+const CONNECTION_STEP_BYTES: u64 = 256 << 10;
 
 /// Increases with every account, so it also orders them by age.
 pub(super) type AccountId = u64;
@@ -90,6 +93,29 @@ impl Entry {
 
     fn is_evictable(&self) -> bool {
         matches!(&self.policy, Policy::Request(evictable) if evictable.0.load(Ordering::Relaxed))
+    }
+}
+
+/// What all accounts hold, and what those hold that are not dormant.
+#[derive(Default)]
+struct Sizes {
+    all: Totals,
+    awake: Totals,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Totals {
+    sum: u64,
+    largest: u64,
+}
+
+impl Sizes {
+    fn of(accounts: &BTreeMap<AccountId, Entry>) -> Self {
+        let add = |totals: Totals, held: u64| Totals { sum: totals.sum + held, largest: totals.largest.max(held) };
+        accounts.values().fold(Self::default(), |Self { all, awake }, entry| Self {
+            all: add(all, entry.held),
+            awake: if entry.is_dormant { awake } else { add(awake, entry.held) },
+        })
     }
 }
 
@@ -188,7 +214,9 @@ impl Ledger {
 
         self.host_bytes = self.host_bytes.saturating_sub(from).saturating_add(to);
         self.peak_bytes = self.peak_bytes.max(self.used());
-        self.settle();
+        if to < from {
+            self.settle();
+        }
         Ok(())
     }
 
@@ -198,9 +226,14 @@ impl Ledger {
     }
 
     pub fn resize_connection(&mut self, from: u64, to: u64) {
-        self.connection_bytes = self.connection_bytes - from + to;
+        let before = self.connection_bytes;
+        self.connection_bytes = before - from + to;
         self.peak_bytes = self.peak_bytes.max(self.used());
-        self.settle();
+
+        // Under overload, connections close far more often than an instance could use their memory.
+        if self.connection_bytes / CONNECTION_STEP_BYTES < before / CONNECTION_STEP_BYTES {
+            self.settle();
+        }
     }
 
     pub fn record_probe(&mut self, bytes: u64) {
@@ -227,7 +260,7 @@ impl Ledger {
         let entry = &self.accounts[&id];
         let is_command = matches!(entry.policy, Policy::Command);
 
-        if (is_command || !self.has_waiters()) && self.fits(entry, bytes) {
+        if (is_command || !self.has_waiters()) && self.fits(entry, bytes, &OnceCell::new()) {
             self.charge(id, bytes);
             return Ok(None);
         }
@@ -287,8 +320,9 @@ impl Ledger {
         let waiting = self.accounts.iter().filter(|(_, entry)| entry.pending.is_some());
         let (running, new): (Vec<_>, Vec<_>) =
             waiting.map(|(id, _)| *id).partition(|id| self.accounts[id].is_running());
+        let mut sizes = OnceCell::new();
         for id in &running {
-            self.try_grant(*id);
+            self.try_grant(*id, &mut sizes);
         }
 
         let oversized: Vec<_> = running.into_iter().filter(|id| self.is_oversized(*id)).collect();
@@ -302,16 +336,17 @@ impl Ledger {
         }
 
         for id in new {
-            if !self.try_grant(id) {
+            if !self.try_grant(id, &mut sizes) {
                 break;
             }
         }
     }
 
-    fn try_grant(&mut self, id: AccountId) -> bool {
+    fn try_grant(&mut self, id: AccountId, sizes: &mut OnceCell<Sizes>) -> bool {
         let entry = &self.accounts[&id];
-        let fits = entry.pending.as_ref().is_some_and(|(bytes, _)| self.fits(entry, *bytes));
+        let fits = entry.pending.as_ref().is_some_and(|(bytes, _)| self.fits(entry, *bytes, sizes));
         if fits {
+            sizes.take();
             self.decide(id, Ok(()));
         }
         fits
@@ -353,20 +388,24 @@ impl Ledger {
         }
     }
 
-    fn fits(&self, entry: &Entry, bytes: u64) -> bool {
+    /// `sizes` is filled when it is first needed, and is valid until the next grant.
+    fn fits(&self, entry: &Entry, bytes: u64, sizes: &OnceCell<Sizes>) -> bool {
         let total = self.guest_bytes.saturating_add(bytes);
         let half = self.limit / 2;
-        let within_share = || {
-            let counted =
-                || self.accounts.values().filter(|other| entry.held == 0 || !other.is_dormant).map(|other| other.held);
-            total <= half || counted().sum::<u64>() + bytes - counted().fold(entry.held + bytes, u64::max) <= half
-        };
+        let sizes = || sizes.get_or_init(|| Sizes::of(&self.accounts));
 
+        let within_share = || {
+            if total <= half {
+                return true;
+            }
+            let counted = if entry.held == 0 { sizes().all } else { sizes().awake };
+            counted.sum + bytes - counted.largest.max(entry.held + bytes) <= half
+        };
         let leaves_room = || {
             if total <= self.room_beside(total) {
                 return true;
             }
-            let largest = self.largest();
+            let largest = sizes().all.largest;
             let next_largest = largest.max(entry.held + bytes);
             entry.held == largest || total - next_largest <= self.room_beside(next_largest)
         };

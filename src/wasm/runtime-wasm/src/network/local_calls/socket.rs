@@ -65,8 +65,13 @@ impl Socket {
         self.state.lock().pipe.is_some()
     }
 
-    pub fn bytes_sent(&self) -> u64 {
-        self.state.lock().sent
+    /// Returns a count that grows whenever the peer takes data. The kernel's buffer may hold megabytes of what has been written.
+    pub fn bytes_delivered(&self) -> u64 {
+        let state = self.state.lock();
+        match state.pipe {
+            Some(_) => state.sent,
+            None => net_utils::keepalive::bytes_acknowledged(&self.tcp).unwrap_or(state.sent),
+        }
     }
 
     pub fn bytes_received(&self) -> u64 {
