@@ -52,6 +52,7 @@ mod linux;
 mod load_balancer;
 mod logs;
 mod manifest;
+mod memory_cgroup;
 mod mesh;
 mod metered;
 mod migration_check;

@@ -1,16 +1,12 @@
 //! On a node in a memory cgroup of 512 MiB, a guest that allocates too much fails alone. These tests require root.
 
-use std::{
-    fs, io,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    process, thread,
-};
+use std::{fs, net::SocketAddr, thread};
 
 use crate::{
     cluster::{Cluster, coracle},
     http,
     manifest::Pod,
+    memory_cgroup::{Cgroup, guaranteed},
     poll::{TIMEOUT, poll},
 };
 
@@ -29,71 +25,6 @@ const FILL_LATER: &str = r#"(module
     (call $sleep)))"#;
 const REASON: &str = ".status.containerStatuses[0].state.terminated.reason";
 
-/// A memory cgroup of version 1 or 2. It must outlive its cluster.
-struct Cgroup {
-    dir: PathBuf,
-    is_v2: bool,
-}
-
-impl Cgroup {
-    fn new(name: &str) -> Self {
-        let is_v2 = Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
-        let own = fs::read_to_string("/proc/self/cgroup").expect("read the cgroups");
-        let parent = own.lines().find_map(|line| Some(format!("memory{}", line.split_once(":memory:")?.1)));
-        let dir =
-            Path::new("/sys/fs/cgroup").join(parent.unwrap_or_default()).join(format!("{name}-{}", process::id()));
-
-        fs::create_dir(&dir).expect("create the cgroup");
-        let cgroup = Self { dir, is_v2 };
-        let limit = if is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
-        fs::write(cgroup.dir.join(limit), "512M").expect("set the limit");
-        cgroup
-    }
-
-    /// Starts a node that sees this as its root cgroup, as in a container. Eviction is all but disabled.
-    fn start_cluster(&self) -> Cluster {
-        let dir = self.dir.display();
-        let root = if self.is_v2 { "/sys/fs/cgroup" } else { "/sys/fs/cgroup/memory" };
-        let script = format!("echo $$ > {dir}/cgroup.procs; mount --bind {dir} {root}");
-        let cluster = Cluster::up_after_script(&script, &["--eviction-hard=memory.available<1Mi"]);
-        let capacity = cluster.field("node/node", ".status.capacity.memory");
-        assert!(matches!(capacity.as_str(), "524288Ki" | "512Mi"), "{capacity}");
-
-        cluster.import("probe.wasm", "coracle.local/probe:v1");
-        cluster.apply(&Pod::probe("neighbour", &["sleep", "600000"]).container(guaranteed("16Mi")));
-        cluster.wait_for("condition=Ready", "pod/neighbour");
-        cluster
-    }
-
-    fn assert_nothing_else_was_killed(&self, cluster: &Cluster) {
-        let file = if self.is_v2 { "memory.events" } else { "memory.oom_control" };
-        let events = fs::read_to_string(self.dir.join(file)).expect("read the events");
-        assert!(events.lines().any(|line| line == "oom_kill 0"), "{events}");
-        assert_eq!(cluster.field("pod/neighbour", ".status.phase"), "Running");
-    }
-}
-
-impl Drop for Cgroup {
-    fn drop(&mut self) {
-        // It is busy until the killed processes have exited.
-        let _ = poll(TIMEOUT, || remove_cgroup(&self.dir));
-    }
-}
-
-fn remove_cgroup(dir: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            remove_cgroup(&path)?;
-        }
-    }
-    fs::remove_dir(dir)
-}
-
-fn guaranteed(memory: &str) -> String {
-    format!("resources: {{limits: {{cpu: 200m, memory: {memory}}}}}")
-}
-
 fn serve(cluster: &Cluster, name: &str, resources: &str) -> SocketAddr {
     let object = format!("pod/{name}");
     cluster.apply(&Pod::http(name).container(resources));
@@ -109,7 +40,7 @@ fn status(address: SocketAddr, path: &str) -> u16 {
 fn requests_that_exceed_the_node_fail_alone() {
     test_support::require_root!();
     let cgroup = Cgroup::new("coracle-test-requests");
-    let cluster = cgroup.start_cluster();
+    let cluster = cgroup.start_cluster(&[]);
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     let unlimited = serve(&cluster, "unlimited", "resources: {}");
     let oversized = serve(&cluster, "oversized", "resources: {requests: {memory: 8Mi}, limits: {memory: 2Gi}}");
@@ -137,7 +68,7 @@ fn requests_that_exceed_the_node_fail_alone() {
 fn commands_that_exceed_the_node_are_oom_killed_alone() {
     test_support::require_root!();
     let cgroup = Cgroup::new("coracle-test-commands");
-    let cluster = cgroup.start_cluster();
+    let cluster = cgroup.start_cluster(&[]);
 
     cluster.apply(&Pod::probe("hog", &["hog", "700"]));
     cluster.wait_for(&format!("jsonpath={{{REASON}}}=OOMKilled"), "pod/hog");

@@ -1,7 +1,7 @@
 //! The API server's behaviour at the HTTP level: proxying, admission, pagination, decoding and content negotiation.
 
 mod admission;
-mod client;
+pub mod client;
 mod manifests;
 mod mock;
 mod policies;

@@ -1,9 +1,12 @@
-//! The control plane under load: flow control, connection limits, and the metrics that show them.
+//! Servers and apps under load: flow control, the limits on requests and connections, and the metrics that show them.
 
 mod connections;
+mod extremes;
 mod flow_control;
 mod https;
 mod metrics;
+mod pod_port;
+mod stored_objects;
 
 use crate::cluster::Cluster;
 
