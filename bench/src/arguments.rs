@@ -67,7 +67,7 @@ pub enum Benchmark {
     Scheduling,
     /// Time, memory and API latency of a control plane with many simulated nodes and Pods
     ControlPlane,
-    /// Latency of a node's Lease updates, and memory, while the API server is overloaded
+    /// Throughput of an overloaded app, memory of slow lists, and latency of a node's Lease updates on an overloaded API server
     Overload,
     /// Memory of a server with hundreds of large CRDs, and after their deletion
     Crds,
@@ -161,7 +161,7 @@ pub struct Arguments {
     /// Number of Pods for `density` and the `runtime-crash` scenario, ten per Service, and the most for `capacity`
     #[arg(long, default_value_t = 10_000, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
     pub density_pods: usize,
-    /// Number of rollouts, and of Jobs, for `soak`. It is rounded up to a multiple of 24
+    /// Number of rollouts, of Jobs and of exec sessions for `soak`. It is rounded up to a multiple of 24
     #[arg(long, default_value_t = 360, value_name = "COUNT", value_parser = count(1..=1_000_000), help_heading = "Sizes")]
     pub soak_rounds: usize,
     /// Number of components for `components`
@@ -309,7 +309,7 @@ pub struct Arguments {
     /// Path to runwasi's `containerd-shim-wasmtime-v1`. Without it, the Pods of the Kubernetes node are Linux containers
     #[arg(long, value_name = "FILE", help_heading = "Binaries")]
     pub runwasi: Option<PathBuf>,
-    /// Path to `kubectl`, for `density` and `crds`
+    /// Path to `kubectl`, for `density`, `crds` and `soak`
     #[arg(long, default_value = ".tools/bin/kubectl", value_name = "FILE", help_heading = "Binaries")]
     pub kubectl: PathBuf,
     /// Path to `wasmtime`, for `requests` and `languages`. Defaults to .tools/bin/wasmtime if it exists, and otherwise to the one in $PATH

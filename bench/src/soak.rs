@@ -1,7 +1,7 @@
-//! `bench soak`: whether memory and file descriptors stay level over six hours' worth of rollouts and Jobs, at one of each a minute.
+//! `bench soak`: whether memory, file descriptors and disk usage stay level over six hours' worth of rollouts and Jobs, at one of each a minute.
 //!
-//! Each of 360 rounds (`--soak-rounds`) replaces the two probed Pods of a Deployment, sends a request through its Service, and
-//! runs a Job. The rounds run back to back. Objects that accumulate by design are bounded as they would be over six hours:
+//! Each of 360 rounds (`--soak-rounds`) replaces the two probed Pods of a Deployment, sends a request through its Service, runs
+//! a Job, and runs `kubectl exec`. The rounds run back to back. Objects that accumulate by design are bounded as they would be over six hours:
 //!
 //! - The Deployment keeps ten old ReplicaSets, its default.
 //! - A Job is deleted with its Pod when it has completed.
@@ -10,17 +10,21 @@
 //!
 //! The idle processes are sampled 24 times. The benchmark fails if the median of the last quarter exceeds that of the second by
 //! more than a figure's [`Tolerance`]. The first quarter is the warm-up. File-backed memory is reported, but not judged.
+//! So is the data directory, whose size rises and falls with RocksDB's compactions.
 
 use std::collections::HashSet;
 
 use k8s_openapi::api::{batch::v1::Job, core::v1::Event};
 use kube::api::{DeleteParams, ListParams};
 use serde_json::json;
+use tokio::process::Command;
 
 use crate::{
     Arguments,
-    cluster::{Cluster, Workload, core_path, group_path},
+    cluster::{Cluster, NAMESPACE, Workload, core_path, group_path},
+    command,
     deadline::poll,
+    disk::DiskUsage,
     error::BenchError,
     load, probe,
     processes::Usage,
@@ -91,12 +95,14 @@ async fn run(arguments: &Arguments, cluster: &Cluster, etcd_port: u16, report: &
 
     let interval = arguments.soak_rounds.div_ceil(SAMPLES);
     let mut samples: Vec<Sample> = Vec::new();
+    let mut disk_mb = Vec::new();
     let mut events = Vec::new();
     let mut revision = cluster.revision().await?;
     for round in 1..=interval * SAMPLES {
         cluster.roll_out(APP, round).await?;
         load::until_ok(service, "/").await?;
         run_job(cluster, &format!("job-{round}")).await?;
+        exec(arguments, cluster).await?;
         if !round.is_multiple_of(interval) {
             continue;
         }
@@ -110,13 +116,21 @@ async fn run(arguments: &Arguments, cluster: &Cluster, etcd_port: u16, report: &
         let total = cluster.processes.settled_usage(arguments).await;
         progress(&format!("soak: round {round}: {:.1} MB, {} file descriptors", total.memory / 1e6, total.descriptors));
         samples.push(cluster.processes.by_role().map(|(role, processes)| (role, processes.usage())));
+        disk_mb.push(DiskUsage::of(&installation.data_dir).bytes / 1e6);
     }
 
     // A restart would hide a leak.
     if cluster.processes.runtime() != runtime {
         return Err(BenchError::Other("the runtime restarted".to_owned()));
     }
+    report.record_series("soak: data directory", "MB", &disk_mb);
     judge(&samples, report)
+}
+
+async fn exec(arguments: &Arguments, cluster: &Cluster) -> Result<(), BenchError> {
+    let mut kubectl = Command::new(&arguments.kubectl);
+    kubectl.arg("--kubeconfig").arg(cluster.kubeconfig.clone().unwrap_or_default()).args(["--namespace", NAMESPACE]);
+    command::output(kubectl.args(["exec", &format!("deployment/{APP}"), "--", "ls", "/"])).await.map(drop)
 }
 
 async fn run_job(cluster: &Cluster, name: &str) -> Result<(), BenchError> {

@@ -12,6 +12,11 @@
 //!
 //! Meanwhile a client on its own thread impersonates a node and updates its Lease, with pauses of 50 ms. Memory is
 //! reported before the load, at its peak, and after all these connections have closed.
+//!
+//! [`slow_lists`] and [`app`] run before that.
+
+mod app;
+mod slow_lists;
 
 use std::{
     fmt::Display,
@@ -65,6 +70,9 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
     let _open_files = RaisedFileLimit::new();
     let webhook = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(failed)?;
     let tenant = Tenant::prepare(cluster, &webhook).await?;
+    slow_lists::measure(arguments, cluster, &tenant, report).await?;
+    app::measure(arguments, cluster, report).await?;
+
     let before = cluster.processes.settled_usage(arguments).await;
     report.record_latencies(
         "Lease update, idle",
@@ -159,7 +167,7 @@ impl Tenant {
         builder.initial_stream_window_size(window);
         let (requests, connection) = builder.handshake(TokioIo::new(self.handshake().await?)).await.map_err(failed)?;
         tokio::spawn(connection);
-        Ok(Sender { requests, authorization: self.authorization.clone() })
+        Ok(Sender { requests, authorization: self.authorization.clone(), accept: "application/json" })
     }
 }
 
@@ -168,6 +176,7 @@ impl Tenant {
 struct Sender {
     requests: http2::SendRequest<Full<Bytes>>,
     authorization: Arc<str>,
+    accept: &'static str,
 }
 
 impl Sender {
@@ -175,6 +184,7 @@ impl Sender {
         let request = Request::builder().method(method).uri(format!("https://kubernetes{path}"));
         let request = request
             .header(header::AUTHORIZATION, &*self.authorization)
+            .header(header::ACCEPT, self.accept)
             .header(header::CONTENT_TYPE, "application/json");
         let body = Full::from(body.map(|body| body.to_string()).unwrap_or_default());
         self.requests.clone().send_request(request.body(body).map_err(failed)?).await.map_err(failed)
