@@ -31,8 +31,8 @@ use crate::{
     written_files::links,
 };
 
-/// The record of `kubectl apply`, which is no setting.
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+/// kubectl and a site add these to the objects that they apply. They are not settings.
+const BOOKKEEPING_ANNOTATIONS: [&str; 2] = ["kubectl.kubernetes.io/last-applied-configuration", "coracle.dev/source"];
 /// Losing one of these loses no setting, or is reported otherwise.
 const GENERATED_ANNOTATIONS: [&str; 4] = [RESTARTED_AT, STARTUP_REQUEST.key, TEMPORARY_FILES, links::ANNOTATION];
 const RUNTIME_CONFIG_SETTING: &str =
@@ -220,7 +220,7 @@ impl Snapshot {
         let spec = ingress.spec.clone().unwrap_or_default();
         let has_tls = spec.tls.is_some() || Served::of(&ingress).is_some_and(|served| served.has_https());
 
-        let annotations = ingress.annotations().keys().filter(|name| *name != LAST_APPLIED);
+        let annotations = ingress.annotations().keys().filter(|name| !BOOKKEEPING_ANNOTATIONS.contains(&name.as_str()));
         let mut settings: BTreeSet<_> = annotations.map(|name| format!("the Ingress annotation {name}")).collect();
         for rule in spec.rules.into_iter().flatten() {
             let host = rule.host.unwrap_or_else(|| "*".to_owned());
