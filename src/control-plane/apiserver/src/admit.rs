@@ -2,7 +2,6 @@
 
 use admission::{Charge, Operation};
 use apimachinery::{
-    budget::{self, OBJECT_VALUES_MAX, Size},
     field::ErrorList,
     status::{GroupKind, Status},
 };
@@ -14,8 +13,8 @@ use crate::{
     core::Core,
     encoding,
     endpoints::{Context, Failure, costly},
-    fail, keys, policies,
-    registry::{commit::Mutation, meta, services},
+    keys, policies,
+    registry::{commit::Mutation, meta, services, size::Stage},
     resources::Resource,
     webhooks,
 };
@@ -62,7 +61,7 @@ impl<'a> Admission<'a> {
         let options = json!({});
         let mut request = self.request(operation, &name, Some(object), old, &options);
         self.core.admission.admit(&mut request)?;
-        self.check_size(object, old)?;
+        Stage::of(!self.subresource.is_empty(), old).check_values(self.resource, object, old)?;
         policies::mutate(&self.attributes(operation, &name), object, old).await?;
         webhooks::mutate(&self.attributes(operation, &name), object, old).await
     }
@@ -129,25 +128,6 @@ impl<'a> Admission<'a> {
             annotations.iter().for_each(|(key, value)| audit::admission_annotation(key, value));
         }
         Ok(self.core.admission.validate(&request, |warning| self.context.warnings.add(warning))?)
-    }
-
-    /// Rejects an object that grows beyond the limit. One that an earlier release stored can still be changed.
-    fn check_size(&self, object: &Value, old: Option<&Value>) -> Result<(), Failure> {
-        let size = Size::of(object);
-        let exceeds = |limit: usize, measure: fn(Size) -> usize| {
-            // A status always has room.
-            let limit = if self.subresource.is_empty() { limit } else { limit + limit / 5 };
-            measure(size) > limit && old.is_none_or(|old| measure(size) > measure(Size::of(old)))
-        };
-
-        if exceeds(OBJECT_VALUES_MAX, |size| size.values) {
-            return Err(fail::too_many(OBJECT_VALUES_MAX, "values").into());
-        }
-        let items_max = budget::items_max(&self.resource.kind);
-        if self.resource.custom.is_none() && exceeds(items_max, |size| size.items) {
-            return Err(fail::too_many(items_max, "list items").into());
-        }
-        Ok(())
     }
 
     fn writes_unenforced_network_policy(&self, operation: Operation) -> bool {

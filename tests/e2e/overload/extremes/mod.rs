@@ -130,10 +130,6 @@ impl Server {
             send("PATCH", &target, STRATEGIC, 0, &Value::Null);
             send("PATCH", &format!("{target}?fieldManager=test&force=true"), APPLY, 1, &Value::Null);
             self.wait_until_idle(case);
-            // A status of the largest size leaves a controller no room to report the deletion.
-            if case.is_status() {
-                self.send("PATCH", &target, MERGE, &json!({"status": {"conditions": null}}));
-            }
             self.delete(&url);
             self.wait_until_idle(case);
         }

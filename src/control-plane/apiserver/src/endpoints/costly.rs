@@ -73,13 +73,15 @@ pub async fn run<F: Future<Output = HandlerResult>>(
     let (bytes, _buffer) = receive(body, &limits.buffered_bytes).await?;
 
     let total_bytes = bytes.len() + stored_bytes(core, context, resource);
-    let values = (total_bytes / VALUE_BYTES_MIN).min(BODY_VALUES_MAX);
-    let _memory = limits.decoded_values.acquire_many(values as u32).await.map_err(Status::internal)?;
-
-    let mut handler = pin!(RUNNING.scope((), handler(Request::from_parts(head, bytes.into()))));
+    let handler = handler(Request::from_parts(head, bytes.into()));
+    // A body without a declared length may turn out to be small.
     if total_bytes <= CHEAP_BYTES_MAX || Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return handler.await;
     }
+
+    let values = (total_bytes / VALUE_BYTES_MIN).min(BODY_VALUES_MAX);
+    let _memory = limits.decoded_values.acquire_many(values as u32).await.map_err(Status::internal)?;
+    let mut handler = pin!(RUNNING.scope((), handler));
     poll_fn(|context| tokio::task::block_in_place(|| handler.as_mut().poll(context))).await
 }
 

@@ -16,7 +16,9 @@ use crate::{
     registry::{
         admin_access,
         commit::{Mutation, Outcome},
-        escalation, meta, requester, services, strategy, times,
+        escalation, meta, requester, services,
+        size::Stage,
+        strategy, times,
     },
     resources::Resource,
 };
@@ -162,6 +164,7 @@ async fn try_create(
         let charges = admission.charges(Operation::Create, &mut object, None)?;
         let stored = convert::to_storage_version(core, resource, object).await?;
         let encoded = encoding::encode(&stored);
+        Stage::Spec.check_bytes(&encoded, None)?;
 
         // Convert before committing, so that nothing can fail after the write.
         let created = convert::to_served_version(core, resource, stored).await?;

@@ -19,7 +19,9 @@ use crate::{
     registry::{
         admin_access, claim_status,
         commit::{Mutation, Outcome},
-        deletion, escalation, meta, services, strategy, times,
+        deletion, escalation, meta, services,
+        size::Stage,
+        strategy, times,
     },
     resources::Resource,
 };
@@ -248,6 +250,8 @@ async fn try_update(
     let reservations = services::on_update(core, resource, &mut new, &internal_old, options.dry_run)?;
     let stored = convert::to_storage_version(core, resource, new).await?;
     let encoded = encoding::encode(&stored);
+    Stage::of(subresource.is_some(), Some(&old)).check_bytes(&encoded, Some(&entry.encoded))?;
+
     let completes_deletion = subresource != Some("status") && should_remove(resource, &stored, &old);
     let is_noop = if convert::is_identity(resource) {
         equal_except_times(&stored, &old)

@@ -11,5 +11,6 @@ pub mod escalation;
 pub mod meta;
 pub mod requester;
 pub mod services;
+pub mod size;
 pub mod strategy;
 pub mod times;

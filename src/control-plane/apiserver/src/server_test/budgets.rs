@@ -3,6 +3,8 @@
 use super::*;
 use crate::endpoints::protobuf;
 
+const VOLUMES: &str = "/api/v1/persistentvolumes";
+
 async fn post(cluster: &Cluster, path: &str, object: &Value) -> http::Response<Body> {
     let request = Request::post(path).header(header::CONTENT_TYPE, "application/json");
     cluster.send(&admin(), request.body(Body::from(object.to_string())).unwrap()).await
@@ -85,5 +87,37 @@ async fn errors_warnings_and_values_are_limited() {
     }
     let status = json(create(vec![json!({"name": "c", "image": "i", "args": vec![""; 20_000]})]).await).await;
     assert_eq!(status["message"], "Request entity too large: the object has more than 20000 list items");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn largest_object_has_room_for_its_status_and_deletion() {
+    let cluster = Cluster::start().await;
+    let volume = |driver_bytes: usize| {
+        let source = json!({"driver": "d".repeat(driver_bytes)});
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Mi"}, "flexVolume": source});
+        json!({"metadata": {"name": format!("v{driver_bytes}"), "finalizers": ["example.com/hold"]}, "spec": spec})
+    };
+
+    // Bisect for the largest volume that is accepted.
+    let mut accepted = 1 << 20;
+    let mut rejected = storage::MAX_REQUEST_BYTES;
+    while accepted + 1 < rejected {
+        let bytes = usize::midpoint(accepted, rejected);
+        match post(&cluster, VOLUMES, &volume(bytes)).await.status() {
+            StatusCode::CREATED => accepted = bytes,
+            StatusCode::PAYLOAD_TOO_LARGE => rejected = bytes,
+            other => panic!("{other}"),
+        }
+    }
+
+    let path = format!("{VOLUMES}/v{accepted}");
+    let (_, mut largest) = cluster.call("GET", &path, None).await;
+    largest["status"]["message"] = "m".repeat(10_000).into();
+    assert_eq!(cluster.call("PUT", &format!("{path}/status"), Some(largest)).await.0, StatusCode::OK);
+
+    let (code, terminating) = cluster.call("DELETE", &path, None).await;
+    assert_eq!(code, StatusCode::OK);
+    assert!(terminating["metadata"]["deletionTimestamp"].is_string());
     cluster.stop().await;
 }
