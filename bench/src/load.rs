@@ -47,6 +47,8 @@ type Connection = http1::SendRequest<Empty<Bytes>>;
 async fn connect(address: SocketAddr) -> io::Result<Connection> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
+    // With half of the ephemeral ports in TIME_WAIT, each `connect` takes milliseconds.
+    stream.set_zero_linger()?;
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     tokio::spawn(connection);
     Ok(sender)

@@ -32,11 +32,12 @@ pub(super) struct ConnectionMemory {
 impl ConnectionMemory {
     /// Returns `None` if the container has no room for another connection.
     pub fn reserve(budget: &Arc<MemoryBudget>) -> Option<Self> {
-        let mut memory = Self { budget: budget.clone(), bytes: 0 };
-        (budget.connection_room() >= BASE_BYTES).then(|| {
-            memory.resize(BASE_BYTES);
-            memory
-        })
+        if budget.connection_room() < BASE_BYTES {
+            return None;
+        }
+
+        budget.resize_connection(0, BASE_BYTES);
+        Some(Self { budget: budget.clone(), bytes: BASE_BYTES })
     }
 
     /// Adjusts the charge. Returns `false` if there is no room for the head that is arriving.
@@ -63,8 +64,6 @@ impl ConnectionMemory {
 
 impl Drop for ConnectionMemory {
     fn drop(&mut self) {
-        if self.bytes > 0 {
-            self.resize(0);
-        }
+        self.resize(0);
     }
 }
