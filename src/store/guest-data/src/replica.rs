@@ -41,9 +41,15 @@ impl Replica {
         Ok(kvs)
     }
 
-    /// Lists at most `limit` keys, or all if it is 0. The cost is that of the whole range, which the store counts.
+    /// Lists at most `limit` keys, or all if it is 0. It counts at most one key more.
     pub fn keys(&self, range: KeyRange, limit: usize) -> Result<RangeResponse, StoreError> {
-        self.keyspace.range(&RangeRequest { limit, keys_only: true, ..RangeRequest::new(range) })
+        let count_max = if limit == 0 { u64::MAX } else { limit as u64 + 1 };
+        self.keyspace.range_up_to(&RangeRequest { limit, keys_only: true, ..RangeRequest::new(range) }, count_max)
+    }
+
+    /// Counts the keys of a range.
+    pub fn count(&self, range: KeyRange) -> Result<u64, StoreError> {
+        Ok(self.keyspace.range(&RangeRequest { count_only: true, ..RangeRequest::new(range) })?.count)
     }
 
     /// Returns the operation that stores `value`, encrypted.

@@ -42,7 +42,7 @@ struct Schedule {
 struct Sweep {
     uid: String,
     /// The keys that have not been read yet.
-    keys: Vec<Bytes>,
+    remaining: KeyRange,
     elapsed: Duration,
 }
 
@@ -92,15 +92,19 @@ impl Sweeper {
         let start = Instant::now();
         let now = self.unix_time();
         if self.current.is_none() {
-            self.current = self.start_sweep(replica, now)?;
+            self.current = self.start_sweep(now);
         }
         let Some(mut sweep) = self.current.take() else { return Ok(None) };
         let Some(schedule) = self.schedules.get_mut(&sweep.uid) else { return Ok(None) };
 
         let mut expired = Expired { uid: sweep.uid.clone(), entries: Vec::new() };
         let mut bytes = 0;
-        for _ in 0..STEP_KEYS {
-            let Some(key) = sweep.keys.pop_if(|_| bytes < STEP_BYTES) else { break };
+        let page = replica.keys(sweep.remaining.clone(), STEP_KEYS)?;
+        let mut keys = page.kvs.into_iter().map(|kv| kv.key);
+        while bytes < STEP_BYTES
+            && let Some(key) = keys.next()
+        {
+            sweep.remaining.start = [&key[..], b"\0"].concat().into();
             let value = replica.get(&key)?.unwrap_or_default();
             bytes += value.len();
             match expiration_of(&value) {
@@ -111,7 +115,7 @@ impl Sweeper {
         }
 
         sweep.elapsed += start.elapsed();
-        if sweep.keys.is_empty() {
+        if !page.more && keys.next().is_none() {
             schedule.not_before = Instant::now() + PAUSE_MIN.max(sweep.elapsed * PAUSE_FACTOR);
         } else {
             self.current = Some(sweep);
@@ -119,13 +123,11 @@ impl Sweeper {
         Ok(Some(expired))
     }
 
-    fn start_sweep(&mut self, replica: &Replica, now: Duration) -> Result<Option<Sweep>, StoreError> {
-        let due = self.schedules.iter_mut().find(|(_, schedule)| schedule.delay(now) == Some(Duration::ZERO));
-        let Some((uid, schedule)) = due else { return Ok(None) };
+    fn start_sweep(&mut self, now: Duration) -> Option<Sweep> {
+        let (uid, schedule) =
+            self.schedules.iter_mut().find(|(_, schedule)| schedule.delay(now) == Some(Duration::ZERO))?;
         schedule.earliest = None;
-
-        let keys = replica.keys(KeyRange::prefix(layout::entries(uid)), 0)?.kvs.into_iter().map(|kv| kv.key).collect();
-        Ok(Some(Sweep { uid: uid.clone(), keys, elapsed: Duration::ZERO }))
+        Some(Sweep { uid: uid.clone(), remaining: KeyRange::prefix(layout::entries(uid)), elapsed: Duration::ZERO })
     }
 
     fn unix_time(&self) -> Duration {

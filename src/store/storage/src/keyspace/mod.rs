@@ -221,6 +221,14 @@ impl Keyspace {
     /// # Errors
     /// Fails if the revision is compacted or in the future, or on an I/O error.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
+        self.range_up_to(request, u64::MAX)
+    }
+
+    /// Like [`Self::range`], but stops once it has counted `count_max` keys.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn range_up_to(&self, request: &RangeRequest, count_max: u64) -> Result<RangeResponse, StoreError> {
         loop {
             let revision = self.revision();
             let requested = request.revision.unwrap_or(revision);
@@ -233,7 +241,7 @@ impl Keyspace {
             let view = View::new(self);
             let compacted = self.compacted_revision();
             if requested >= compacted {
-                return view.range(request, requested);
+                return view.range_up_to(request, requested, count_max);
             }
             if request.revision.is_some() {
                 return Err(StoreError::Compacted { requested, compacted });

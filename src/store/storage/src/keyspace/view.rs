@@ -106,6 +106,16 @@ impl<'a> View<'a> {
 
     /// Reads a range at `revision`.
     pub(super) fn range(&self, request: &RangeRequest, revision: u64) -> Result<RangeResponse, StoreError> {
+        self.range_up_to(request, revision, u64::MAX)
+    }
+
+    /// Like [`Self::range`], but stops once it has counted `count_max` keys.
+    pub(super) fn range_up_to(
+        &self,
+        request: &RangeRequest,
+        revision: u64,
+        count_max: u64,
+    ) -> Result<RangeResponse, StoreError> {
         let mut kvs = Vec::new();
         let mut count = 0;
         self.visit(&request.range, revision, |key, version| {
@@ -118,19 +128,19 @@ impl<'a> View<'a> {
                     self.value(version.position)?.kv
                 });
             }
-            Ok(())
+            Ok(count < count_max)
         })?;
 
         let more = !request.count_only && count > kvs.len() as u64;
         Ok(RangeResponse { revision, kvs, more, count })
     }
 
-    /// Calls `visit`, in order, with the escaped form of each key in `range` that exists at `revision`.
-    pub(super) fn visit(
+    /// Calls `visit`, in order, with the escaped form of each key in `range` that exists at `revision`, until it returns `false`.
+    fn visit(
         &self,
         range: &KeyRange,
         revision: u64,
-        mut visit: impl FnMut(&[u8], Version) -> Result<(), StoreError>,
+        mut visit: impl FnMut(&[u8], Version) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
         let (from, to) = bounds(range);
         let mut cursor = self.index(from, to);
@@ -159,8 +169,8 @@ impl<'a> View<'a> {
             }
 
             let version = Version::decode(at, value)?;
-            if !version.deleted {
-                visit(key, version)?;
+            if !version.deleted && !visit(key, version)? {
+                break;
             }
 
             last_key.clear();
