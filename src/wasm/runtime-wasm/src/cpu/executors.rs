@@ -22,6 +22,12 @@ use crate::container::spec::ContainerSpec;
 const HTTP_NICE: i32 = 5;
 pub(crate) const COMMAND_NICE: i32 = 10;
 
+/// The number of tasks between two polls for I/O.
+///
+/// A task can be a whole time slice, so this is far below tokio's default. But after each poll, tokio runs the task that it woke
+/// last ahead of its queue. At an interval of 1, new requests would take every turn from those that wait.
+pub(crate) const EVENT_INTERVAL: u32 = 4;
+
 /// One executor for each priority.
 pub(crate) struct Executors {
     pub http: Handle,
@@ -112,8 +118,7 @@ fn executor(name: &str, nice: i32, on_park: fn()) -> io::Result<Runtime> {
     Builder::new_multi_thread()
         .thread_name(name)
         .enable_all()
-        // A task is a whole time slice, so poll for I/O after each one.
-        .event_interval(1)
+        .event_interval(EVENT_INTERVAL)
         .global_queue_interval(1)
         .on_thread_start(move || lower_thread_priority(nice))
         .on_thread_park(on_park)

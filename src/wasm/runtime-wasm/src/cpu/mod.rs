@@ -18,7 +18,7 @@ use std::{
         Arc,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
-    task::ready,
+    task::{Poll, ready},
     time::Duration,
 };
 
@@ -27,6 +27,7 @@ use tokio::time::{Instant, Sleep};
 
 use self::{
     epoch::TICK,
+    executors::EVENT_INTERVAL,
     throttling::{PeriodCounter, Throttling},
 };
 use crate::fairness::{Admission, PodAccount, Scheduler, Ticket};
@@ -121,12 +122,19 @@ impl CpuMeter {
         let mut throttle: Option<Pin<Box<Sleep>>> = None;
         let mut ticket: Option<Ticket> = None;
         let mut burst = Duration::ZERO;
+        let mut empty_polls = 0;
         let mut priority_time = if has_priority { PRIORITY_TIME } else { Duration::ZERO };
 
         poll_fn(|context| {
             // A nested call is a part of its caller's slice, which has been admitted and will be charged.
             if time_slice::is_running() {
                 return guest.as_mut().poll(context);
+            }
+
+            if empty_polls > 0 {
+                empty_polls -= 1;
+                context.waker().wake_by_ref();
+                return Poll::Pending;
             }
 
             observe(Activity::Woken);
@@ -174,6 +182,10 @@ impl CpuMeter {
                 // The guest woke its own task when it yielded, so the new ticket will be polled.
                 burst += used;
                 ticket = self.requeue(burst);
+                // This makes the executor poll for I/O between any two slices of a busy guest.
+                if burst >= CPU_BOUND_AFTER {
+                    empty_polls = EVENT_INTERVAL - 1;
+                }
             } else {
                 burst = Duration::ZERO;
                 ticket = None;
