@@ -61,7 +61,7 @@ pub enum Part {
     Deploy,
     /// Requests per second, compared with `wasmtime serve`, workerd, gunicorn, uvicorn or a native build
     Requests,
-    /// With `requests`, the memory of React Router, FastAPI and their peers, and their first request after five minutes
+    /// With `requests`, the memory of React Router, FastAPI and their peers, and their first request after ten minutes
     Pause,
     /// A memory limit, a burst after a pause, probes and messages, for JavaScript and Python
     Instances,

@@ -2,7 +2,7 @@
 //!
 //! Coracle's memory is that of the whole cluster, including its control plane.
 //!
-//! Anonymous memory is read after a second of load, and 310 s later, when the last instance has expired.
+//! Anonymous memory is read after a second of load, and ten minutes later, when all instances but the last have expired.
 
 use std::{
     net::SocketAddr,
@@ -20,8 +20,8 @@ use crate::{
     wrk::{self, Target},
 };
 
-/// A replica's last instance expires after five minutes.
-const PAUSE: Duration = Duration::from_secs(310);
+/// It exceeds the five minutes after which an instance that is cheap to load expires.
+const PAUSE: Duration = Duration::from_mins(10);
 
 /// Coracle or a peer.
 pub struct Server<'a> {

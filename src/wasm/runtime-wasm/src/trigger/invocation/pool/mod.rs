@@ -27,8 +27,10 @@ use self::growth::Growth;
 
 /// How long a surplus instance waits for its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for the most recently used instance. An interpreted app takes up to a second to load into a new one.
+/// The same for the most recently used instance, unless it is costly to replace.
 const WARM_TIMEOUT: Duration = Duration::from_secs(300);
+/// An instance whose load takes more CPU time, as that of an interpreted app does, stays until its memory or slot is needed.
+const COSTLY_LOAD: Duration = Duration::from_millis(10);
 
 /// The container and the node that a pool's instances run in.
 pub(crate) trait Resources: Send + Sync + 'static {
@@ -224,7 +226,7 @@ impl<R: Resources> InstancePool<R> {
         let mut state = self.state.lock();
 
         state.step = if state.waiters.is_empty() {
-            self.expire(&mut state.idle, &mut expired).map_or(Step::Exit, Step::AwaitExpiry)
+            self.expire(&mut state, &mut expired).map_or(Step::Exit, Step::AwaitExpiry)
         } else {
             let defers = state.step != Step::AwaitMemory && self.resources.memory_waiters() > 0;
             match state.growth.delay() {
@@ -241,16 +243,20 @@ impl<R: Resources> InstancePool<R> {
         state.step
     }
 
-    /// Moves the expired instances out of `idle`, and returns the next expiry.
-    fn expire(&self, idle: &mut VecDeque<(Instant, R::Instance)>, expired: &mut Vec<R::Instance>) -> Option<Instant> {
+    /// Moves the expired idle instances to `expired`, and returns the time of the next check.
+    fn expire(&self, state: &mut State<R>, expired: &mut Vec<R::Instance>) -> Option<Instant> {
         let now = Instant::now();
+        let is_costly = state.growth.load_cost().cpu > COSTLY_LOAD;
+        let idle = &mut state.idle;
         loop {
             let (last_used, _) = *idle.front()?;
             if now < last_used + IDLE_TIMEOUT {
                 return Some(last_used + IDLE_TIMEOUT);
             }
-            if idle.len() == 1 && now < last_used + WARM_TIMEOUT && self.resources.has_spare_capacity() {
-                return Some(last_used + WARM_TIMEOUT);
+
+            let warm_until = if is_costly { now } else { last_used } + WARM_TIMEOUT;
+            if idle.len() == 1 && now < warm_until && self.resources.has_spare_capacity() {
+                return Some(warm_until);
             }
             expired.extend(idle.pop_front().map(|(_, instance)| instance));
         }

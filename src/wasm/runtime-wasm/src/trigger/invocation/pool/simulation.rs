@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -19,7 +19,7 @@ use super::{Checkout, Grant, InstancePool, RequestClass, Resources};
 use crate::cpu::Activity;
 
 pub const MS: Duration = Duration::from_millis(1);
-/// The CPU time that an instance's first request takes in addition.
+/// The CPU time that an instance's first request takes in addition, by default.
 pub const LOAD_MS: u32 = 50;
 
 /// A request computes, waits for I/O, and repeats that.
@@ -47,6 +47,7 @@ pub struct Node {
     memory: Arc<Semaphore>,
     memory_waiters: watch::Sender<usize>,
     loads: AtomicUsize,
+    pub load_ms: AtomicU32,
     pub has_spare_capacity: AtomicBool,
 }
 
@@ -101,6 +102,7 @@ impl App {
             memory: Arc::new(Semaphore::new(instances_max)),
             memory_waiters: watch::Sender::new(0),
             loads: AtomicUsize::new(0),
+            load_ms: AtomicU32::new(LOAD_MS),
             has_spare_capacity: AtomicBool::new(true),
         };
         Self(InstancePool::new(node, Handle::current()))
@@ -126,7 +128,7 @@ impl App {
             Grant::Reused(loaded) => loaded.instance,
             Grant::New(memory) => {
                 self.node().loads.fetch_add(1, Relaxed);
-                self.compute(&mut checkout, LOAD_MS).await;
+                self.compute(&mut checkout, self.node().load_ms.load(Relaxed)).await;
                 memory
             }
         };

@@ -117,7 +117,7 @@ async fn most_recent_instance_outlives_the_surplus() {
     let started = Instant::now();
     join_all([0, 1000, 2000].map(|io_ms| app.serve(Request::new(1, io_ms)))).await;
 
-    for (second, instances) in [(10, 3), (11, 2), (12, 1), (302, 1), (303, 0)] {
+    for (second, instances) in [(10, 3), (11, 2), (12, 1), (1000, 1)] {
         sleep_until(started + second * SECOND).await;
         assert_eq!(app.instances(), instances, "after {second} s");
     }
@@ -135,8 +135,22 @@ async fn no_instance_stays_warm_without_spare_capacity() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn probes_use_the_warm_instance_until_it_expires() {
-    let app = warm_app(2, UNLIMITED).await;
+async fn instance_that_is_costly_to_load_stays_until_its_memory_is_needed() {
+    let app = warm_app(2, 1).await;
+
+    sleep(100 * WARM_TIMEOUT).await;
+    assert_eq!(app.serve(short()).await, 2 * MS);
+
+    sleep(100 * WARM_TIMEOUT).await;
+    assert!(timeout(MS, app.node().admit(0)).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn probes_use_a_cheap_warm_instance_until_it_expires() {
+    let app = App::new(2, UNLIMITED);
+    app.node().load_ms.store(1, Relaxed);
+    app.serve(short()).await;
+    sleep(SECOND).await;
 
     for _ in 0..30 {
         app.serve(probe()).await;
@@ -218,6 +232,7 @@ proptest! {
             let app = App::new(cores, limit);
             let _ = tokio::join!(timeout(cancelled_after * MS, serve_all(&app, &faulty)), serve_all(&app, &others));
 
+            app.node().has_spare_capacity.store(false, Relaxed);
             sleep(WARM_TIMEOUT + SECOND).await;
             assert_eq!((app.instances(), Arc::strong_count(&app.0)), (0, 1));
             assert_eq!(app.load(cores.min(limit), 1, Request::new(0, 0)).await, LOAD_MS * MS);
