@@ -66,6 +66,8 @@ pub struct InstanceState {
     pub(crate) http_hooks: HttpHooks,
     pub(crate) service_env: ServiceEnv,
     pub(crate) files: Arc<Filesystem>,
+    /// Whether the container has no remote volume.
+    pub(crate) has_only_local_files: bool,
     /// Created on first use.
     pub(crate) tls: Option<WasiTlsCtx>,
     pub(crate) file_permits: FilePermits,
@@ -94,6 +96,7 @@ impl InstanceState {
             http_hooks: HttpHooks::new(environment, options.chain),
             service_env: environment.service_env.clone(),
             files: environment.filesystem.clone(),
+            has_only_local_files: Arc::ptr_eq(&container.executors, &container.runtime.executors.shared),
             tls: None,
             http: WasiHttpCtx::new(),
             capabilities: environment.capabilities.instance_state(),

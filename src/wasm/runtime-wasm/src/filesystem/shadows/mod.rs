@@ -4,8 +4,10 @@
 //! reservation from the container's [`DiskQuota`] and call wasmtime's implementation. Output streams are implemented
 //! here, because they write after the call has returned. The functions that open a file also take a permit from the
 //! instance's [`FilePermits`](super::FilePermits). A function can be shadowed only once, so these also dispatch to the
-//! container's [`devices`](super::devices), and apply each path's [`redirect`](super::redirect).
+//! container's [`devices`](super::devices), and apply each path's [`redirect`](super::redirect). The reads of WASI 0.2 first try the
+//! kernel's caches ([`cached`]).
 
+mod cached;
 pub(crate) mod p1;
 mod p2;
 mod p3;

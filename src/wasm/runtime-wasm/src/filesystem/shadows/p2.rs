@@ -1,6 +1,6 @@
 //! The shadowed functions of `wasi:filesystem` 0.2.
 
-use std::{io, mem};
+use std::{fs, io, mem};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -10,7 +10,8 @@ use wasmtime::{
     component::{ComponentNamedList, Lift, Linker, LinkerInstance, Lower, Resource, ResourceType},
 };
 use wasmtime_wasi::{
-    filesystem::{Descriptor, WasiFilesystemView},
+    FsPerms, OpenMode,
+    filesystem::{Descriptor, File, WasiFilesystemView},
     p2::{
         DynInputStream, DynOutputStream, FsResult, OutputStream, Pollable, StreamError, StreamResult,
         bindings::filesystem::types::{
@@ -21,7 +22,8 @@ use wasmtime_wasi::{
 };
 
 use super::{
-    Intent, Operation, Target, add_device, admit, device, device_dir, drop_descriptor, host_file, locate, reserve,
+    Intent, Operation, Target, add_device, admit, cached, device, device_dir, drop_descriptor, host_file, locate,
+    reserve,
 };
 use crate::{
     filesystem::devices::{
@@ -80,12 +82,33 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
         })
     })?;
 
+    define(types, "stat", |state, (fd,): (Fd,)| {
+        Box::pin(async move {
+            match duplicate(state, &fd)? {
+                Some(file) => inspect(state, file, async |state, fd| state.filesystem().stat(fd).await).await,
+                None => state.filesystem().stat(fd).await,
+            }
+        })
+    })?;
+    define(types, "metadata-hash", |state, (fd,): (Fd,)| {
+        Box::pin(async move {
+            match duplicate(state, &fd)? {
+                Some(file) => inspect(state, file, async |state, fd| state.filesystem().metadata_hash(fd).await).await,
+                None => state.filesystem().metadata_hash(fd).await,
+            }
+        })
+    })?;
     define(types, "stat-at", |state, (dir, flags, path): (Fd, PathFlags, String)| {
         Box::pin(async move {
             let (dir, path) = locate(state, dir, path, Intent::Lookup);
             let guest_path = guest_path(state, &dir, flags, &path)?;
+            let node = state.has_only_local_files.then(|| cached::resolve(&guest_path)).flatten();
             let is_device = state.files.is_device(guest_path).await;
-            let mut stat = state.filesystem().stat_at(dir, flags, path).await?;
+
+            let mut stat = match node {
+                Some(node) => inspect(state, node?, async |state, fd| state.filesystem().stat(fd).await).await?,
+                None => state.filesystem().stat_at(dir, flags, path).await?,
+            };
             if is_device {
                 stat.type_ = DescriptorType::CharacterDevice;
             }
@@ -101,7 +124,11 @@ pub(super) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
     define(types, "metadata-hash-at", |state, (dir, flags, path): (Fd, PathFlags, String)| {
         Box::pin(async move {
             let (dir, path) = locate(state, dir, path, Intent::Lookup);
-            state.filesystem().metadata_hash_at(dir, flags, path).await
+            let guest_path = guest_path(state, &dir, flags, &path)?;
+            match state.has_only_local_files.then(|| cached::resolve(&guest_path)).flatten() {
+                Some(node) => inspect(state, node?, async |state, fd| state.filesystem().metadata_hash(fd).await).await,
+                None => state.filesystem().metadata_hash_at(dir, flags, path).await,
+            }
         })
     })?;
     define(
@@ -166,6 +193,18 @@ pub(crate) async fn open_at(
     let (dir, path) = locate(state, dir, path, Intent::of_open(open_flags.contains(OpenFlags::CREATE)));
     let permit = state.file_permits.acquire()?;
     let guest_path = guest_path(state, &dir, path_flags, &path)?;
+    if state.has_only_local_files
+        && open_flags == OpenFlags::empty()
+        && flags == DescriptorFlags::READ
+        && let Descriptor::Dir(parent) = state.table.get(&dir)?
+        && state.files.device_dir(&parent.dir, &path).is_none()
+        && let Some(file) = cached::open(&guest_path)
+    {
+        let file = File::new(file?, parent.perms, OpenMode::READ, false);
+        let fd = state.table.push(Descriptor::File(file))?;
+        return Ok(admit(state, fd, permit)?);
+    }
+
     if let Some(device) = state.files.find_device(guest_path).await? {
         let request = OpenRequest {
             read: flags.contains(DescriptorFlags::READ),
@@ -187,6 +226,24 @@ pub(crate) async fn open_at(
         state.filesystem().open_at(dir, path_flags, path, open_flags, flags).await?
     };
     Ok(admit(state, fd, permit)?)
+}
+
+/// Returns another descriptor of a local file, whose metadata the kernel holds in memory while it is open.
+fn duplicate(state: &InstanceState, fd: &Fd) -> FsResult<Option<fs::File>> {
+    let file = host_file(state.table.get(fd)?);
+    Ok(state.has_only_local_files.then(|| file.try_clone().ok()).flatten())
+}
+
+/// Runs one of wasmtime's functions that read the metadata of `file`, on this thread.
+async fn inspect<T>(
+    state: &mut InstanceState,
+    file: fs::File,
+    function: impl AsyncFnOnce(&mut InstanceState, Fd) -> FsResult<T>,
+) -> FsResult<T> {
+    let fd = state.table.push(Descriptor::File(File::new(file, FsPerms::ReadOnly, OpenMode::READ, true)))?;
+    let result = function(state, Fd::new_borrow(fd.rep())).await;
+    state.table.delete(fd)?;
+    result
 }
 
 fn guest_path<'a>(state: &InstanceState, dir: &Fd, flags: PathFlags, path: &'a str) -> FsResult<GuestPath<'a>> {
@@ -215,8 +272,13 @@ fn target(state: &InstanceState, fd: &Fd) -> FsResult<Option<Target>> {
 }
 
 fn read_stream(state: &mut InstanceState, fd: Fd, offset: u64) -> FsResult<Resource<DynInputStream>> {
-    let Some(device) = device(state, &fd) else { return state.filesystem().read_via_stream(fd, offset) };
-    let stream: DynInputStream = Box::new(DeviceInput::new(device));
+    let stream: DynInputStream = match (device(state, &fd), state.table.get(&fd)?) {
+        (Some(device), _) => Box::new(DeviceInput::new(device)),
+        (None, Descriptor::File(file)) if state.has_only_local_files && file.open_mode.contains(OpenMode::READ) => {
+            Box::new(cached::FileInput::new(file.file.clone(), offset))
+        }
+        _ => return state.filesystem().read_via_stream(fd, offset),
+    };
     Ok(state.table.push(stream)?)
 }
 
