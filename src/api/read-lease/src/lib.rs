@@ -33,6 +33,8 @@ pub use self::{
 
 /// How long the leader honours a lease after granting or extending it. Raising it needs a new feature level.
 pub const HONOURED_FOR: Duration = Duration::from_millis(350);
+/// How long a holder may use such a lease. The rest of [`HONOURED_FOR`] allows for clock drift.
+pub const DURATION: Duration = Duration::from_millis(300);
 /// Maximum leases of a [`Table`]. Each occupies a request slot in the agent and in the servers with its long poll.
 pub const LEASES_MAX: usize = 32;
 /// After a write, its resource is not leased for this long. So leases delay at most one write in this time.

@@ -2,20 +2,21 @@
 //!
 //! Besides the revocable leases of a [`Holder`](crate::Holder), there are short ones, which a write waits out. They
 //! accompany a SQLite read, so they also serve a client between its own commits, and nodes of older releases.
+//!
+//! An *exclusive* lease is a short one that also lasts through its client's own commits. The client reads the old version
+//! until a commit is acknowledged, so no other client may learn of the new one during the lease. It is therefore granted only
+//! while the writer is the only reader.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
-    time::{Instant, timeout_at},
+    time::{Instant, sleep_until, timeout_at},
 };
 
-use crate::{Grant, HONOURED_FOR, LEASES_MAX, LeaseCall, QUIET_PERIOD};
+use crate::{DURATION, Grant, HONOURED_FOR, LEASES_MAX, LeaseCall, QUIET_PERIOD};
 
-/// How long a holder may use a lease after the leader has granted or extended it. The rest of [`HONOURED_FOR`] allows for
-/// clock drift.
-const DURATION: Duration = Duration::from_millis(300);
 /// How long a renewal waits for a revocation. The rest of [`DURATION`] allows for the network.
 pub(crate) const POLL_DURATION: Duration = Duration::from_millis(200);
 /// The [`DURATION`] of a short lease.
@@ -40,6 +41,8 @@ pub struct Table {
     changed: Notify,
     /// The time by which the leases of earlier leaders have expired.
     first_write_at: Instant,
+    /// The same for their exclusive leases.
+    first_read_at: Instant,
 }
 
 #[derive(Default)]
@@ -66,6 +69,10 @@ struct Resource {
     last_write: Option<(Option<u64>, Instant)>,
     /// By client: its latest sequence number when it requested the lease, and the expiry.
     short_leases: HashMap<u64, (u64, Instant)>,
+    /// The client and the expiry.
+    exclusive_lease: Option<(u64, Instant)>,
+    /// The client and the time of the latest read by another client than the latest writer.
+    last_other_read: Option<(u64, Instant)>,
 }
 
 /// Allows a write to a resource, which is not leased until this is dropped.
@@ -78,7 +85,8 @@ impl Table {
     /// Creates a table that allows writes from `first_write_at`. IDs count up from `first_id`, which must be random.
     pub fn new(first_id: u64, first_write_at: Instant) -> Arc<Self> {
         let state = Mutex::new(State { next_id: first_id, ..State::default() });
-        Arc::new(Self { state, changed: Notify::new(), first_write_at })
+        let first_read_at = first_write_at.min(Instant::now() + SHORT_HONOURED_FOR);
+        Arc::new(Self { state, changed: Notify::new(), first_write_at, first_read_at })
     }
 
     /// Serves a holder's call. `confirm` is first polled after the lease has been recorded. It must return `true` only if
@@ -122,6 +130,34 @@ impl Table {
         let sequence = leases.get(&client.id).map_or(0, |(sequence, _)| *sequence).max(client.sequence);
         leases.insert(client.id, (sequence, now + SHORT_HONOURED_FOR));
         Some(SHORT_DURATION)
+    }
+
+    /// Like [`Self::grant_short`], for an exclusive lease.
+    pub fn grant_exclusive(&self, resource: &str, client: u64) -> Option<Duration> {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        let resource = state.resources.get_mut(resource)?;
+
+        let is_recent = |at: Instant| now < at + QUIET_PERIOD;
+        let is_writer = resource.last_write.is_some_and(|(writer, at)| writer == Some(client) && is_recent(at));
+        let has_other_reader = resource.last_other_read.is_some_and(|(reader, at)| reader != client && is_recent(at));
+        if !is_writer || has_other_reader || resource.other_exclusive_lease(Some(client), now).is_some() {
+            return None;
+        }
+
+        resource.exclusive_lease = Some((client, now + SHORT_HONOURED_FOR));
+        Some(SHORT_DURATION)
+    }
+
+    /// Waits until `client` may learn of a version that the caller has already read.
+    pub async fn reveal(&self, resource: &str, client: u64) {
+        let now = Instant::now();
+        let expiry = self.state.lock().resources.get_mut(resource).and_then(|resource| resource.read(client, now));
+
+        let deadline = expiry.unwrap_or(now).max(self.first_read_at);
+        if deadline > now {
+            sleep_until(deadline).await;
+        }
     }
 
     /// Revokes the leases on `resource`, and waits until each has been released or has expired.
@@ -204,7 +240,8 @@ impl State {
     fn resource(&mut self, name: Arc<str>, now: Instant) -> &mut Resource {
         if self.resources.len() >= self.prune_at {
             self.resources.retain(|_, resource| {
-                resource.is_contended(None, now) || resource.short_leases.values().any(|(_, expiry)| *expiry > now)
+                let mut leases = resource.short_leases.values().chain(&resource.exclusive_lease);
+                resource.is_contended(None, now) || leases.any(|(_, expiry)| *expiry > now)
             });
             self.prune_at = self.resources.len() + PRUNE_INTERVAL;
         }
@@ -219,6 +256,20 @@ impl Resource {
         self.writes > 0 || self.last_write.is_some_and(|(writer, at)| is_other(writer) && now < at + QUIET_PERIOD)
     }
 
+    /// Returns the expiry of the exclusive lease, if it is in use by another client than this one.
+    fn other_exclusive_lease(&self, client: Option<u64>, now: Instant) -> Option<Instant> {
+        let (holder, expiry) = self.exclusive_lease?;
+        (Some(holder) != client && expiry > now).then_some(expiry)
+    }
+
+    /// Records a read, and returns the time until which another client's exclusive lease delays it.
+    fn read(&mut self, client: u64, now: Instant) -> Option<Instant> {
+        if self.last_write.is_none_or(|(writer, _)| writer != Some(client)) {
+            self.last_other_read = Some((client, now));
+        }
+        self.other_exclusive_lease(Some(client), now)
+    }
+
     /// Stops the granting of leases, and returns the time by which the short ones have expired.
     fn begin_write(&mut self, writer: Option<Client>) -> Instant {
         let now = Instant::now();
@@ -229,7 +280,8 @@ impl Resource {
         let in_use =
             |id: u64, sequence: u64| writer.is_none_or(|writer| id != writer.id || sequence >= writer.sequence);
         let leases = self.short_leases.iter().filter(|(id, (sequence, _))| in_use(**id, *sequence));
-        leases.map(|(_, (_, expiry))| *expiry).fold(now, Instant::max)
+        let exclusive = self.other_exclusive_lease(writer.map(|writer| writer.id), now);
+        leases.map(|(_, (_, expiry))| *expiry).chain(exclusive).fold(now, Instant::max)
     }
 }
 

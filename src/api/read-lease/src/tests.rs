@@ -304,3 +304,36 @@ async fn only_the_writer_gets_a_short_lease_soon_after_a_commit() {
     sleep(QUIET_PERIOD).await;
     assert!(table.grant_short(RESOURCE, client(2, 0)).is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn exclusive_lease_delays_only_other_clients_and_ends_once_they_read() {
+    let table = Table::new(0, Instant::now());
+    assert_eq!(table.grant_exclusive(RESOURCE, 1), None);
+    drop(table.begin_write(RESOURCE, Some(client(1, 1))).await);
+    assert_eq!(table.grant_exclusive(RESOURCE, 2), None);
+    assert_eq!(table.grant_exclusive(RESOURCE, 1), Some(SHORT_DURATION));
+
+    let granted_at = Instant::now();
+    drop(table.begin_write(RESOURCE, Some(client(1, 2))).await);
+    table.reveal(RESOURCE, 1).await;
+    assert_eq!(granted_at.elapsed(), Duration::ZERO);
+
+    table.reveal(RESOURCE, 2).await;
+    assert!(granted_at.elapsed() > SHORT_DURATION);
+    assert_eq!(table.grant_exclusive(RESOURCE, 1), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn exclusive_lease_delays_another_writer_and_the_reads_of_a_new_leader() {
+    let table = Table::new(0, Instant::now());
+    drop(table.begin_write(RESOURCE, Some(client(1, 1))).await);
+    assert!(table.grant_exclusive(RESOURCE, 1).is_some());
+
+    let granted_at = Instant::now();
+    drop(table.begin_write(RESOURCE, Some(client(2, 1))).await);
+    assert!(granted_at.elapsed() > SHORT_DURATION);
+
+    let elected_at = Instant::now();
+    Table::new(0, elected_at + HONOURED_FOR).reveal(RESOURCE, 2).await;
+    assert!((SHORT_DURATION..2 * SHORT_DURATION).contains(&elected_at.elapsed()));
+}

@@ -95,7 +95,7 @@ pub enum Call {
     /// Acquires the write lock, and then returns the latest [`Reply::Head`]. Returns [`Reply::Busy`] after a short
     /// wait.
     ///
-    /// The lock only prevents conflicts. It is lost with the leader, and isolation does not depend on it.
+    /// The lock is lost with the leader. Commits are serializable without it, because each names its base version.
     #[prost(message, tag = "5")]
     Lock(Begin),
     /// Extends the write lock by [`LOCK_TTL`], or takes it again after a change of leader.
@@ -110,7 +110,8 @@ pub enum Call {
     /// Stores a part of a large transaction. It is invisible until the commit.
     #[prost(message, tag = "9")]
     Stage(Write),
-    /// Applies the staged parts and this last one atomically, and releases the write lock.
+    /// Applies the staged parts and this last one atomically, once no other client has the write lock. It then releases
+    /// the lock, unless it returns [`Reply::Retained`].
     #[prost(message, tag = "10")]
     Commit(Write),
     /// Returns [`Reply::Databases`].
@@ -168,6 +169,9 @@ pub struct Begin {
     /// Requests a short read lease. The client must stop using it before it starts its next transaction.
     #[prost(bool, tag = "3")]
     pub wants_lease: bool,
+    /// Requests an exclusive read lease, which the client may use during its own transactions too.
+    #[prost(bool, tag = "4")]
+    pub wants_exclusive_lease: bool,
 }
 
 /// The arguments of [`Call::Read`].
@@ -211,6 +215,9 @@ pub struct Write {
     /// Changed pages. A transaction must write every page by which it extends the file.
     #[prost(message, repeated, tag = "5")]
     pub pages: Vec<Page>,
+    /// Whether the client wants to keep the write lock after the commit.
+    #[prost(bool, tag = "6")]
+    pub keeps_lock: bool,
 }
 
 impl Write {
@@ -241,7 +248,7 @@ pub struct Page {
 #[derive(Clone, PartialEq, Message)]
 pub struct Response {
     /// `None` if the sender is newer and used an unknown reply.
-    #[prost(oneof = "Reply", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    #[prost(oneof = "Reply", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
     pub reply: Option<Reply>,
 }
 
@@ -288,6 +295,9 @@ pub enum Reply {
     /// A read lease, or its denial.
     #[prost(message, tag = "13")]
     Lease(Grant),
+    /// Like [`Self::Committed`], and the write lock now belongs to the commit's transaction ID.
+    #[prost(message, tag = "14")]
+    Retained(Retained),
 }
 
 impl Reply {
@@ -321,6 +331,35 @@ pub struct Head {
     /// For this long after the request was sent, only the client's own later transactions can create a version.
     #[prost(uint64, tag = "4")]
     pub lease_micros: u64,
+    /// Whether no other client learns of such a version during the lease either.
+    #[prost(bool, tag = "5")]
+    pub is_lease_exclusive: bool,
+    /// Set in the reply to [`Call::Lock`] if the lock may serve several transactions.
+    #[prost(message, optional, tag = "6")]
+    pub lock: Option<LockTerms>,
+}
+
+/// The conditions on which a client holds the write lock.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct LockTerms {
+    /// For this long after the request was sent, no other client can commit, even after a change of leader. Releasing
+    /// the lock ends that.
+    #[prost(uint64, tag = "1")]
+    pub lease_micros: u64,
+    /// Whether another client waits for the lock, or has had it recently.
+    #[prost(bool, tag = "2")]
+    pub is_contended: bool,
+}
+
+/// The result of a commit that has kept the write lock.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Retained {
+    /// The version that the commit created.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// They replace the earlier ones.
+    #[prost(message, required, tag = "2")]
+    pub terms: LockTerms,
 }
 
 /// The difference between two versions.

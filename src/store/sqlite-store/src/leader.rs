@@ -5,7 +5,9 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use guest_data::{Leadership, blocking};
 use parking_lot::Mutex;
 use read_lease::Client;
-use sqlite_proto::{Begin, Changes, DatabaseInfo, Databases, Head, Read, Reply, Write, page_count};
+use sqlite_proto::{
+    Begin, Changes, DatabaseInfo, Databases, Head, Read, Reply, Retained, TransactionId, Write, page_count,
+};
 use storage::StoreError;
 use tokio::{
     sync::{Notify, OnceCell, Semaphore},
@@ -19,7 +21,7 @@ use crate::{
     lock::WriteLock,
     quota::Usage,
     read,
-    writer::{Writer, WriterState},
+    writer::{Progress, Writer, WriterState},
 };
 
 /// How long a call waits for the write lock or for a commit before it returns [`Reply::Busy`].
@@ -111,77 +113,119 @@ impl Leader {
 
     pub async fn sync(&self, keys: Keys, begin: Begin) -> Result<Reply, StoreError> {
         // The lease comes first, so that a commit either precedes the read of the head or waits for the lease.
+        let leases = &self.store.leases;
+        let resource = keys.resource();
         let client = Client { id: begin.transaction.client, sequence: begin.transaction.sequence };
-        let granted = if begin.wants_lease { self.store.leases.grant_short(&keys.resource(), client) } else { None };
+        let exclusive = begin.wants_exclusive_lease.then(|| leases.grant_exclusive(&resource, client.id)).flatten();
+        let granted = exclusive.or_else(|| begin.wants_lease.then(|| leases.grant_short(&resource, client))?);
         let lease = match granted {
             Some(lease) if self.store.settle().await.is_ok() => lease,
             _ => Duration::ZERO,
         };
 
-        let head = self.read_head(self.database(keys), begin.cached_version).await?;
-        Ok(Reply::Head(Head { lease_micros: lease.as_micros().try_into().unwrap_or(0), ..head }))
+        let head = self.read_head(self.database(keys), begin).await?;
+        let lease_micros = lease.as_micros().try_into().unwrap_or(0);
+        Ok(Reply::Head(Head { lease_micros, is_lease_exclusive: exclusive.is_some(), ..head }))
     }
 
     pub async fn lock(self: Arc<Self>, keys: Keys, begin: Begin) -> Result<Reply, StoreError> {
         let database = self.database(keys);
         let deadline = Instant::now() + WAIT_MAX;
-        if !database.lock.try_acquire(begin.transaction) {
-            let Ok(_waiter) = self.waiters.try_acquire() else { return Ok(Reply::Overloaded(())) };
-            if timeout_at(deadline, database.lock.acquire(begin.transaction)).await.is_err() {
-                return Ok(Reply::Busy(()));
-            }
+        if let Err(reply) = self.wait_for_lock(&database, begin.transaction, deadline).await {
+            return Ok(reply);
         }
 
         // The previous holder may have left a commit unfinished. If that has no space, the database can still be deleted.
-        let recover = |mut writer: Writer| async move { writer.recover().await.map(|_| Reply::Done(())) };
-        let recovered = self.write(&database, deadline, recover).await?;
-        if recovered != Reply::Done(()) {
-            return Ok(recovered);
+        let holder = database.clone();
+        let recover = |mut writer: Writer| async move {
+            Ok(match writer.recover().await? {
+                Progress::Done => holder.lock.renew(begin.transaction),
+                // That commit may finish at any time, so the lock is no lease.
+                Progress::Suspended(_) => None,
+            })
+        };
+        let Some(lock) = self.write(&database, deadline, recover).await? else { return Ok(Reply::Busy(())) };
+        Ok(Reply::Head(Head { lock, ..self.read_head(database, begin).await? }))
+    }
+
+    /// Queues for the write lock. If that fails, returns the reply that makes the client retry.
+    async fn wait_for_lock(
+        &self,
+        database: &Database,
+        transaction: TransactionId,
+        deadline: Instant,
+    ) -> Result<(), Reply> {
+        if database.lock.try_acquire(transaction) {
+            return Ok(());
         }
-        Ok(Reply::Head(self.read_head(database, begin.cached_version).await?))
+
+        let _waiter = self.waiters.try_acquire().map_err(|_| Reply::Overloaded(()))?;
+        timeout_at(deadline, database.lock.acquire(transaction)).await.map_err(|_| Reply::Busy(()))
     }
 
     pub async fn stage(self: Arc<Self>, keys: Keys, namespace: String, write: Write) -> Result<Reply, StoreError> {
         let stage = |mut writer: Writer| async move { writer.stage(namespace, write).await };
-        self.write(&self.database(keys), Instant::now() + WAIT_MAX, stage).await
+        Ok(self.write(&self.database(keys), Instant::now() + WAIT_MAX, stage).await?.unwrap_or(Reply::Busy(())))
     }
 
     pub async fn commit(self: Arc<Self>, keys: Keys, namespace: String, write: Write) -> Result<Reply, StoreError> {
         let database = self.database(keys);
+        let deadline = Instant::now() + WAIT_MAX;
+        let Write { transaction, keeps_lock, .. } = write;
+
         let committer = database.clone();
         let commit = |mut writer: Writer| async move {
-            let transaction = write.transaction;
             let reply = writer.commit(namespace, write).await?;
+            // After a retry, the version may no longer be the latest.
+            if keeps_lock
+                && reply == Reply::Committed(writer.version())
+                && let Some(terms) = committer.lock.renew(transaction)
+            {
+                return Ok(Reply::Retained(Retained { version: writer.version(), terms }));
+            }
+
             committer.lock.release(transaction);
             Ok(reply)
         };
-        self.write(&database, Instant::now() + WAIT_MAX, commit).await
+
+        Ok(match self.write(&database, deadline, commit).await? {
+            // The client has lost the lock to another. Its retry commits if that one does not.
+            Some(Reply::Busy(())) => {
+                self.wait_for_lock(&database, transaction, deadline).await.err().unwrap_or(Reply::Busy(()))
+            }
+            reply => reply.unwrap_or(Reply::Busy(())),
+        })
     }
 
-    /// Runs `work` with the database's writer. Once started, it continues after the deadline or a cancellation.
-    async fn write<F: Future<Output = Result<Reply, StoreError>> + Send + 'static>(
+    /// Runs `work` with the database's writer, and returns `None` at the deadline. Once started, `work` continues after that or a
+    /// cancellation.
+    async fn write<T: Send + 'static, F: Future<Output = Result<T, StoreError>> + Send + 'static>(
         self: &Arc<Self>,
         database: &Arc<Database>,
         deadline: Instant,
         work: impl FnOnce(Writer) -> F,
-    ) -> Result<Reply, StoreError> {
+    ) -> Result<Option<T>, StoreError> {
         let done = async {
             let writer = Writer::acquire(self.clone(), database.clone()).await;
             let finished = tokio::spawn(work(writer)).await;
             finished.map_err(|error| StoreError::UnknownOutcome(error.to_string()))?
         };
-        timeout_at(deadline, done).await.unwrap_or(Ok(Reply::Busy(())))
+        timeout_at(deadline, done).await.ok().transpose()
     }
 
-    async fn read_head(&self, database: Arc<Database>, cached_version: u64) -> Result<Head, StoreError> {
+    async fn read_head(&self, database: Arc<Database>, begin: Begin) -> Result<Head, StoreError> {
         self.store.confirm().await?;
+        let resource = database.keys.resource();
         let parts = self.parts.clone();
-        blocking(move || {
+        let head = blocking(move || {
             let head = read::head(&parts.replica, &database.keys)?;
-            let changes = changes_since(&parts, &database, cached_version, &head)?;
-            Ok(Head { version: head.version, size: head.record.size, changes, lease_micros: 0 })
+            let changes = changes_since(&parts, &database, begin.cached_version, &head)?;
+            Ok(Head { version: head.version, size: head.record.size, changes, ..Head::default() })
         })
-        .await
+        .await?;
+
+        self.store.leases.reveal(&resource, begin.transaction.client).await;
+        Ok(head)
     }
 }
 

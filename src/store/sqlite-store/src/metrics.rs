@@ -20,7 +20,11 @@ impl ServiceMetrics {
         let this = Self::default();
         metrics.register("sqlite", |registry| {
             registry.register("requests", "Requests received from nodes, including retries", this.requests.clone());
-            registry.register("commits", "Transactions that nodes committed through this server", this.commits.clone());
+            registry.register(
+                "commits",
+                "Commits through this server, each of one or more transactions",
+                this.commits.clone(),
+            );
             registry.register("leased_reads", "Cached reads reported to the leader", this.leased_reads.clone());
             registry.register("rejections", "Rejected requests", this.rejections.clone());
             registry.register("stored_bytes", "Size of all databases; 0 on followers", this.bytes.clone());
@@ -32,7 +36,7 @@ impl ServiceMetrics {
     pub fn observe(&self, reply: &Reply) {
         self.requests.inc();
         let reason = match reply {
-            Reply::Committed(_) => {
+            Reply::Committed(_) | Reply::Retained(_) => {
                 self.commits.inc();
                 return;
             }

@@ -147,7 +147,7 @@ fn parts(client: u64, base_version: u64, pages: u32, byte: u8) -> Vec<Call> {
     let call = |part| {
         let numbers = part * PART_PAGES_MAX..pages.min((part + 1) * PART_PAGES_MAX);
         let pages = numbers.map(|number| Page { number, data: data.clone() }).collect();
-        let write = Write { transaction, base_version, size, part, pages };
+        let write = Write { transaction, base_version, size, part, pages, keeps_lock: false };
         if part == last { Call::Commit(write) } else { Call::Stage(write) }
     };
     (0..=last).map(call).collect()
@@ -526,7 +526,7 @@ mod fuzz {
             parts(1, 0, 2, 1).remove(0),
             Call::Stage(Write { size: 1 << 19, ..Write::default() }),
             Call::Read(Read { version: 1, first: u32::MAX - 1, count: 1 }),
-            Call::Sync(Begin { transaction, cached_version: 3, wants_lease: true }),
+            Call::Sync(Begin { transaction, cached_version: 3, wants_lease: true, wants_exclusive_lease: true }),
             Call::Unlock(transaction),
             Call::List(()),
         ];

@@ -98,7 +98,7 @@ impl Writer {
         // Its client must not commit what an interrupted discard has left.
         let replica = self.replica().clone();
         let first_part = KeyRange::key(self.keys().part(0));
-        if blocking(move || replica.keys(first_part, 1)).await?.count == 0 {
+        if blocking(move || replica.count(first_part)).await? == 0 {
             self.discard_journal().await?;
         }
         Ok(Progress::Done)
@@ -124,9 +124,18 @@ impl Writer {
         Ok(Reply::Done(()))
     }
 
+    /// Returns the latest version, as of the last call.
+    pub fn version(&self) -> u64 {
+        self.state.head.version
+    }
+
+    /// Returns [`Reply::Busy`] while another transaction has the write lock.
     pub async fn commit(&mut self, namespace: String, write: Write) -> Result<Reply, StoreError> {
         if let Some(reply) = self.prepare(&write).await? {
             return Ok(reply);
+        }
+        if !self.database.lock.pass_to(write.transaction) {
+            return Ok(Reply::Busy(()));
         }
         if let Some(suspended) = self.state.journal.clone().filter(|journal| journal.is_committed) {
             // The deletion takes the place of that transaction, which no reader has seen.
@@ -375,7 +384,7 @@ impl Writer {
         let known_end = start.max(page_count(self.state.head.record.size));
         let replica = self.replica().clone();
         let beyond = self.keys().pages(known_end..u32::MAX);
-        let extension = blocking(move || replica.keys(beyond, 1)).await?.count;
+        let extension = blocking(move || replica.count(beyond)).await?;
         let end = known_end.saturating_add(u32::try_from(extension).unwrap_or(u32::MAX));
 
         let disks = self.leader.parts.disks.clone();

@@ -64,7 +64,7 @@ mod tests {
     /// Version 1 expires after its first part, and the shorter version 2 is the one that the lock is granted at. The
     /// content of a page is its version.
     fn reply(request: Bytes) -> Reply {
-        let head = |version, size| Reply::Head(Head { version, size, changes: None, lease_micros: 0 });
+        let head = |version, size| Reply::Head(Head { version, size, ..Head::default() });
         match Request::decode(request).unwrap().call.unwrap() {
             Call::Sync(_) => head(1, 2 << 20),
             Call::Lock(_) => head(2, 5120),
