@@ -6,7 +6,8 @@ use rusqlite::{OpenFlags, config::DbConfig};
 use tokio::runtime::Handle;
 
 use crate::{
-    Error, Snapshot, WriteLock, math,
+    Error, Receipt, Snapshot, WriteLock, math,
+    tenure::Stamp,
     vfs::{self, SharedFile},
 };
 
@@ -24,6 +25,20 @@ impl Access {
         match self {
             Self::Read(snapshot) => snapshot,
             Self::Write(lock) => lock.snapshot(),
+        }
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        match self {
+            Self::Read(snapshot) => snapshot.size(),
+            Self::Write(lock) => lock.view.size,
+        }
+    }
+
+    pub(crate) fn stamp(&self) -> Stamp {
+        match self {
+            Self::Read(snapshot) => Stamp::Version(snapshot.version.id),
+            Self::Write(lock) => lock.view.stamp,
         }
     }
 }
@@ -58,8 +73,19 @@ impl Connection {
 
     /// Releases the snapshot or the write lock, unless a transaction is open. Call it after each statement.
     pub fn release(&self) {
+        let mut file = self.file.lock();
+        file.has_other_databases = has_other_databases(&self.connection);
         if self.connection.is_autocommit() {
-            self.file.lock().set_access(None);
+            file.set_access(None);
+        }
+    }
+
+    /// Returns the condition for the results of the current transaction, if it has joined or read a group. Call it before
+    /// [`Self::release`].
+    pub fn receipt(&self) -> Option<Receipt> {
+        match self.file.lock().access()? {
+            Access::Read(_) => None,
+            Access::Write(lock) => lock.view.receipt.clone(),
         }
     }
 
@@ -72,6 +98,12 @@ impl Connection {
     pub fn take_error(&self) -> Option<Error> {
         self.file.lock().error.take()
     }
+}
+
+/// Whether the connection has opened its temporary database, or has attached one.
+pub fn has_other_databases(connection: &rusqlite::Connection) -> bool {
+    // The first two are `main` and `temp`.
+    connection.is_readonly(c"temp").is_ok() || connection.db_name(2).is_ok()
 }
 
 /// Prepares a connection to an app's database: adds the math functions, applies SQLite's recommendations for a database that

@@ -1,6 +1,9 @@
 //! A process's shared state for one database, and snapshots of it.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicUsize},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use component_base::Entropy;
@@ -8,12 +11,13 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use read_lease::{Holder, uptime};
 use sqlite_proto::{Begin, Call, Head, PAGE_BYTES, Page, Read, Reply, TransactionId, page_count};
-use tokio::time::timeout;
+use tokio::{sync::Notify, time::timeout};
 
 use crate::{
     Error, Transport,
     cache::{Cache, Version},
     rpc::{self, Rpc},
+    tenure::Tenure,
 };
 
 /// A handle to a replicated database. Share it between all connections, so that they share its cache and round trips.
@@ -22,6 +26,12 @@ pub struct Database {
     pub(crate) state: Mutex<State>,
     /// Held by the process's one write transaction.
     pub(crate) writer: Arc<tokio::sync::Mutex<()>>,
+    /// The number of write transactions that wait to begin.
+    pub(crate) waiters: AtomicUsize,
+    /// Notified when the tenure may have another step.
+    pub(crate) wake_committer: Notify,
+    /// Notified when the tenure may let a transaction begin, or has ended.
+    pub(crate) tenure_changed: Notify,
     /// Held during a sync.
     syncer: tokio::sync::Mutex<()>,
     /// The revocable read lease. It caches whether the page cache has the latest version.
@@ -30,10 +40,16 @@ pub struct Database {
 
 pub(crate) struct State {
     pub cache: Cache,
+    /// Set while the process requests or holds the write lock.
+    pub tenure: Option<Tenure>,
+    /// Until this [`uptime`], transactions do not share commits.
+    pub ungrouped_until: Duration,
     /// The latest lock or commit.
-    transaction: TransactionId,
+    pub transaction: TransactionId,
     /// The [`uptime`] at which the short read lease expires.
     lease_expiry: Duration,
+    /// The same for the exclusive one, which outlasts the process's own transactions.
+    exclusive_lease_expiry: Duration,
     /// The number of syncs that have started.
     syncs_started: u64,
     /// The number of the latest successful one.
@@ -48,8 +64,15 @@ impl State {
         self.transaction
     }
 
-    pub fn begin(&self, transaction: TransactionId, wants_lease: bool) -> Begin {
-        Begin { transaction, cached_version: self.cache.version().id, wants_lease }
+    pub fn begin(&self, transaction: TransactionId) -> Begin {
+        Begin { transaction, cached_version: self.cache.version().id, ..Begin::default() }
+    }
+
+    /// Whether a short lease, or the write lock, guarantees that no client has seen a later version than the cached one.
+    fn is_leased(&self) -> bool {
+        let now = uptime();
+        now < self.lease_expiry.max(self.exclusive_lease_expiry)
+            || self.tenure.as_ref().is_some_and(|tenure| tenure.is_current(now))
     }
 
     /// Updates the cache from the response to a request that had the cache at `requested`.
@@ -81,8 +104,11 @@ impl Database {
         entropy.fill(&mut client);
         let state = State {
             cache: Cache::new(),
+            tenure: None,
+            ungrouped_until: Duration::ZERO,
             transaction: TransactionId { client: u64::from_be_bytes(client), sequence: 0 },
             lease_expiry: Duration::ZERO,
+            exclusive_lease_expiry: Duration::ZERO,
             syncs_started: 0,
             last_sync: 0,
         };
@@ -91,6 +117,9 @@ impl Database {
             rpc,
             state: Mutex::new(state),
             writer: Arc::default(),
+            waiters: AtomicUsize::new(0),
+            wake_committer: Notify::new(),
+            tenure_changed: Notify::new(),
             syncer: tokio::sync::Mutex::default(),
             lease,
         })
@@ -130,10 +159,10 @@ impl Database {
         }
     }
 
-    /// Returns the cached version if a short lease, or a sync that started after the one numbered `arrival`, has confirmed it.
+    /// Returns the cached version if a lease, or a sync that started after the one numbered `arrival`, has confirmed it.
     fn synced_after(self: &Arc<Self>, arrival: u64) -> Option<Snapshot> {
         let state = self.state.lock();
-        (state.last_sync > arrival || uptime() < state.lease_expiry).then(|| self.cached(&state))
+        (state.last_sync > arrival || state.is_leased()).then(|| self.cached(&state))
     }
 
     async fn sync(self: &Arc<Self>) -> Result<Snapshot, Error> {
@@ -141,14 +170,22 @@ impl Database {
         let (number, begin) = {
             let mut state = self.state.lock();
             state.syncs_started += 1;
-            // A lease would delay this process's own commit.
-            (state.syncs_started, state.begin(state.transaction, self.writer.try_lock().is_ok()))
+            let begin = Begin {
+                // A short lease would delay this process's own commit.
+                wants_lease: state.tenure.is_none(),
+                wants_exclusive_lease: self.lease.is_some(),
+                ..state.begin(state.transaction)
+            };
+            (state.syncs_started, begin)
         };
         let Reply::Head(head) = self.rpc.call(Call::Sync(begin)).await? else { return Err(rpc::unexpected_reply()) };
 
         let mut state = self.state.lock();
-        if state.transaction == begin.transaction {
-            state.lease_expiry = sent_at + Duration::from_micros(head.lease_micros);
+        let expiry = sent_at + Duration::from_micros(head.lease_micros);
+        if head.is_lease_exclusive {
+            state.exclusive_lease_expiry = expiry;
+        } else if state.transaction == begin.transaction {
+            state.lease_expiry = expiry;
         }
         state.apply(begin.cached_version, head);
         state.last_sync = number;

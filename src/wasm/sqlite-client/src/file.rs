@@ -9,7 +9,7 @@ use bytes::Bytes;
 use sqlite_proto::{PAGE_BYTES, PART_PAGES_MAX, Page, page_count};
 use tokio::runtime::Handle;
 
-use crate::{Access, Error, Snapshot, WriteLock, page_buffer::PageBuffer};
+use crate::{Access, Error, WriteLock, nonblocking, page_buffer::PageBuffer, tenure::Stamp};
 
 /// The offset of the schema cookie in SQLite's header.
 pub(crate) const SCHEMA_COOKIE: usize = 40;
@@ -25,7 +25,7 @@ pub(crate) enum FileError {
     OutOfMemory,
     /// The operation needs an [`Access`] that the file does not have.
     NoAccess,
-    /// The page is not cached, and the thread must not block.
+    /// The operation needs the servers or would take long, and the thread must not block.
     WouldBlock,
     Remote(Error),
 }
@@ -49,8 +49,10 @@ pub(crate) struct File {
     readahead: Vec<Page>,
     /// The number of reads from the servers in this transaction.
     misses: u32,
-    /// The version in SQLite's own page cache, if that is known.
-    sqlite_version: Option<u64>,
+    /// The content of SQLite's own page cache, if that is known.
+    sqlite_stamp: Option<Stamp>,
+    /// Whether the connection has a temporary or attached database, which a failed group would not roll back.
+    pub has_other_databases: bool,
     /// The cause of the latest I/O error, for which SQLite has only a code.
     pub error: Option<Error>,
 }
@@ -73,8 +75,8 @@ impl File {
 
     /// Returns whether the snapshot differs from the one that SQLite last read, which it is about to do now.
     pub fn take_changed(&mut self) -> bool {
-        let version = self.snapshot().map(|snapshot| snapshot.version.id);
-        std::mem::replace(&mut self.sqlite_version, version) != version
+        let stamp = self.access.as_ref().map(Access::stamp);
+        std::mem::replace(&mut self.sqlite_stamp, stamp) != stamp
     }
 
     /// Returns whether the file had enough bytes. The rest of `buffer` is zeroed.
@@ -126,50 +128,74 @@ impl File {
     /// Drops all changes.
     pub fn discard(&mut self) {
         self.written.clear();
-        self.size = self.snapshot().map_or(0, Snapshot::size);
+        self.size = self.access.as_ref().map_or(0, Access::size);
         self.base_pages = page_count(self.size);
     }
 
-    /// Replicates the changes, and continues with the version that they create.
+    /// Adds the changes to a group or replicates them, and continues with the content that they create.
     pub fn commit(&mut self) -> Result<(), FileError> {
-        let (Some(Access::Write(lock)), Some(runtime)) = (&mut self.access, &self.runtime) else {
-            return Err(FileError::NoAccess);
-        };
-        if self.written.is_empty() && self.size == lock.snapshot().size() {
+        if self.written.is_empty() && Some(self.size) == self.access.as_ref().map(Access::size) {
             return Ok(());
         }
 
-        self.sqlite_version = None;
+        self.sqlite_stamp = None;
+        // SQLite discards a schema only if it sees the commit fail.
+        let needs_outcome = self.has_other_databases || self.changes_schema()?;
+        let (Some(Access::Write(lock)), Some(runtime)) = (&mut self.access, &self.runtime) else {
+            return Err(FileError::NoAccess);
+        };
+
         let mut written = std::mem::take(&mut self.written);
         let base = lock.snapshot().version;
         let is_recreated = base.size == 0 && base.id != 0;
         if is_recreated && let Some(header) = written.get_mut(&0) {
             header[SCHEMA_COOKIE..][..4].copy_from_slice(&fresh_schema_cookie(base.id).to_be_bytes());
         }
-        runtime.block_on(send(lock, written, self.base_pages, self.size))?;
 
-        self.sqlite_version = (!is_recreated).then_some(lock.snapshot().version.id);
+        let count = written.range(..self.base_pages).count() + (self.base_pages..page_count(self.size)).len();
+        let pages = changed_pages(written, self.base_pages, self.size);
+        if !needs_outcome && lock.may_defer(count) {
+            lock.defer(pages, self.size)?;
+        } else if nonblocking::is_enabled() {
+            return Err(FileError::WouldBlock);
+        } else {
+            runtime.block_on(send(lock, pages, self.size))?;
+        }
+
+        self.sqlite_stamp = (!is_recreated).then_some(lock.view.stamp);
         self.readahead = Vec::new();
         self.discard();
         Ok(())
     }
 
-    fn snapshot(&self) -> Option<&Snapshot> {
-        self.access.as_ref().map(Access::snapshot)
+    fn changes_schema(&mut self) -> Result<bool, FileError> {
+        let cookie = |header: &[u8]| header[SCHEMA_COOKIE..].first_chunk::<4>().copied();
+        let Some(new) = self.written.get(&0).map(|header| cookie(header)) else { return Ok(false) };
+        Ok(self.base_page(0)?.is_none_or(|old| cookie(&old) != new))
     }
 
-    /// Returns a page of the snapshot, or `None` beyond its end.
+    /// Returns a page as the transaction found it, or `None` beyond the end of the file.
     fn base_page(&mut self, number: u32) -> Result<Option<Bytes>, FileError> {
-        let (Some(access), Some(runtime), true) = (&self.access, &self.runtime, number < self.base_pages) else {
+        let (Some(access), Some(runtime), true) = (&mut self.access, &self.runtime, number < self.base_pages) else {
             return Ok(None);
         };
+        if nonblocking::is_enabled() && !nonblocking::charge_read(PAGE_BYTES) {
+            return Err(FileError::WouldBlock);
+        }
+        if let Access::Write(lock) = access {
+            if let Some(data) = lock.deferred_page(number) {
+                return Ok(Some(data));
+            }
+            lock.refresh();
+        }
+
         let snapshot = access.snapshot();
         let first_ahead = self.readahead.first().map_or(0, |page| page.number);
         let ahead = number.checked_sub(first_ahead).and_then(|index| self.readahead.get(index as usize));
         if let Some(data) = ahead.map(|page| page.data.clone()).or_else(|| snapshot.cached_page(number)) {
             return Ok(Some(data));
         }
-        if crate::nonblocking::is_enabled() {
+        if nonblocking::is_enabled() {
             return Err(FileError::WouldBlock);
         }
 
@@ -200,20 +226,25 @@ pub(crate) fn fresh_schema_cookie(version: u64) -> u32 {
     (version.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 34) as u32
 }
 
-async fn send(
-    lock: &mut WriteLock,
-    mut overwritten: BTreeMap<u32, PageBuffer>,
-    base_pages: u32,
-    size: u64,
-) -> Result<(), Error> {
+/// Yields the pages to commit, in ascending order.
+fn changed_pages(mut overwritten: BTreeMap<u32, PageBuffer>, base_pages: u32, size: u64) -> impl Iterator<Item = Page> {
     // SQLite does not write free pages and its lock-byte page, but the servers need every page of the file.
     let mut appended = overwritten.split_off(&base_pages);
-    let appended = (base_pages..page_count(size)).map(|number| (number, appended.remove(&number)));
+    let appended = (base_pages..page_count(size)).map(move |number| (number, appended.remove(&number)));
+
+    overwritten.into_iter().map(|(number, page)| (number, Some(page))).chain(appended).map(|(number, page)| {
+        let data = page.map_or(Bytes::from_static(&[0; PAGE_BYTES]), |page| Bytes::copy_from_slice(&page));
+        Page { number, data }
+    })
+}
+
+/// Commits the transaction on its own, after those whose pages it has read.
+async fn send(lock: &mut WriteLock, pages: impl Iterator<Item = Page>, size: u64) -> Result<(), Error> {
+    lock.drain().await?;
 
     let mut commit = lock.begin_commit(size);
-    for (number, page) in overwritten.into_iter().map(|(number, page)| (number, Some(page))).chain(appended) {
-        let data = page.map_or(Bytes::from_static(&[0; PAGE_BYTES]), |page| Bytes::copy_from_slice(&page));
-        commit.write(Page { number, data }).await?;
+    for page in pages {
+        commit.write(page).await?;
     }
     commit.finish().await
 }

@@ -6,12 +6,13 @@
 //!     └─ file        a snapshot, overlaid with the pages that the transaction has written
 //!  Database      shared by a process's connections to one database
 //!     ├─ cache       the pages of the latest known version
-//!     ├─ write       the write lock and commits
+//!     ├─ write       a transaction's turn with the write lock, and commits of its own
+//!     ├─ tenure      group commit while the process holds that lock; `committer` does its I/O
 //!     └─ rpc         retries the calls of `sqlite_proto` through failovers
 //! ```
 //!
 //! A read costs one round trip to the leader, which concurrent reads share and a [read lease](read_lease) saves, plus one for each run of pages
-//! that is not cached. A write costs one for the lock and one for the commit.
+//! that is not cached. Concurrent writes share one for the commit, and consecutive ones share one for the lock.
 //!
 //! The other uses of SQLite's C interface are here too: [`SqliteFile`] opens a local file in a guest's directory, and
 //! [`with_quota`] and [`with_accounting`] limit a statement's disk space and memory.
@@ -20,12 +21,15 @@
 mod allocator;
 pub mod authorizer;
 mod cache;
+mod committer;
 #[cfg(target_os = "linux")]
 mod confined;
 mod connection;
 mod copy;
+mod counters;
 mod database;
 mod file;
+mod group;
 mod math;
 pub mod migrations;
 mod nonblocking;
@@ -35,6 +39,7 @@ pub mod schema_record;
 pub mod splitter;
 pub mod statement;
 mod statement_cache;
+mod tenure;
 #[cfg(test)]
 mod tests;
 mod vfs;
@@ -46,8 +51,10 @@ pub use self::{
     confined::{SqliteFile, initialize, with_quota},
 };
 pub use self::{
-    connection::{Access, Connection, configure},
+    connection::{Access, Connection, configure, has_other_databases},
+    counters::Counters,
     database::{Database, Snapshot},
+    group::Receipt,
     nonblocking::without_blocking,
     rpc::{Transport, list},
     statement_cache::StatementCache,
@@ -57,8 +64,10 @@ pub use self::{
 /// A failed operation. Only after [`Error::UnknownOutcome`] may the transaction have committed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The transaction lost the write lock, and another one committed first.
-    #[error("database is locked: the transaction lost its lock in a failover and was rolled back; run it again")]
+    /// The transaction lost the write lock and another one committed first, or it depended on a group that failed.
+    #[error(
+        "database is locked: the transaction was rolled back by a failover, or because a concurrent one exceeded a quota; run it again"
+    )]
     Conflict,
     /// A read has outlasted the servers' history of a page that was overwritten meanwhile.
     #[error("database is locked: the transaction's snapshot is too old; run it again")]

@@ -1,8 +1,8 @@
-//! Lets an async thread run a read, which fails instead of waiting for the disk or the servers.
+//! Lets an async thread run a statement, which fails instead of waiting for the disk or the servers.
 
 use std::cell::Cell;
 
-/// The most that one call of [`without_blocking`] reads from the kernel's page cache. A limit on instructions does not bound this,
+/// The most that one call of [`without_blocking`] reads from a cache. A limit on instructions does not bound this,
 /// because one instruction can follow an overflow chain of any length.
 const MAX_READ_BYTES: usize = 256 << 10;
 
@@ -13,7 +13,7 @@ thread_local! {
 
 /// Runs `work`, whose statements fail if they need a page that is not cached or have to recover a journal.
 ///
-/// They must be read-only. A local file is still locked without waiting, and its change counter is read. A limited number of
+/// A commit fails unless it joins a group, and statements on a local file must be read-only. Such a file is still locked without waiting, and its change counter is read. A limited number of
 /// its pages can come from the kernel's page cache.
 pub fn without_blocking<T>(work: impl FnOnce() -> T) -> T {
     IS_ENABLED.set(true);
@@ -28,7 +28,6 @@ pub(crate) fn is_enabled() -> bool {
 }
 
 /// Counts a read towards [`MAX_READ_BYTES`], and returns whether it is within the limit.
-#[cfg(target_os = "linux")]
 pub(crate) fn charge_read(bytes: usize) -> bool {
     let Some(left) = READ_BYTES_LEFT.get().checked_sub(bytes) else { return false };
     READ_BYTES_LEFT.set(left);

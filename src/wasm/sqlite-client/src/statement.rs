@@ -1,5 +1,7 @@
 //! Classifies a statement by its first words, without a database to prepare it against.
 
+use std::borrow::Cow;
+
 use crate::splitter::tokens;
 
 /// A `PRAGMA` statement, in lower case and without its schema name.
@@ -72,9 +74,49 @@ pub fn is_vacuum(statement: &str) -> bool {
     starts_with(statement, &["VACUUM"]) && !tokens(statement).any(|word| word.eq_ignore_ascii_case("INTO"))
 }
 
+/// Rewrites a query's outermost `LIMIT ?` to `LIMIT +?`. SQLite otherwise compiles the query again for each value.
+pub fn with_opaque_limit(statement: &str) -> Cow<'_, str> {
+    if !starts_with(statement, &["SELECT"]) && !starts_with(statement, &["WITH"]) {
+        return statement.into();
+    }
+
+    let mut depth = 0_isize;
+    let mut previous = "";
+    let mut is_in_limit = false;
+    let mut count = None;
+    for token in tokens(statement).take_while(|token| *token != ";") {
+        depth += isize::from(token == "(") - isize::from(token == ")");
+        if depth == 0 {
+            // In `LIMIT ?, ?`, the count is the second parameter.
+            if is_in_limit && (previous == "," || previous.eq_ignore_ascii_case("LIMIT")) {
+                count = token.starts_with(['?', ':', '@', '$']).then_some(token);
+            }
+            is_in_limit |= token.eq_ignore_ascii_case("LIMIT") && !matches!(previous, ":" | "@" | "$" | "#");
+        }
+        previous = token;
+    }
+
+    let Some(count) = count else { return statement.into() };
+    let (before, after) = statement.split_at(count.as_ptr().addr() - statement.as_ptr().addr());
+    format!("{before}+{after}").into()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_outermost_limit_parameter_is_rewritten() {
+        for expected in [
+            "SELECT x FROM t LIMIT +?",
+            "select x from t limit /* ? */ +?2 offset ?1; SELECT 1 LIMIT ?",
+            "WITH n AS (SELECT 1 LIMIT ?) SELECT * FROM n LIMIT :skip, +:limit",
+            "SELECT :limit, ?, 'LIMIT ?', (SELECT 1 LIMIT ?) LIMIT 5",
+            "CREATE VIEW v AS SELECT 1 LIMIT ?",
+        ] {
+            assert_eq!(with_opaque_limit(&expected.replace('+', "")), expected);
+        }
+    }
 
     #[test]
     fn boolean_pragma_is_read_as_sqlite_reads_it() {

@@ -21,15 +21,22 @@ use rusqlite::{ErrorCode, types::Value};
 use sqlite_proto::{Call, Reply, Request};
 use sqlite_store::{Limits, Parts, Service, Term};
 use storage::{Op, Store, Txn};
-use tokio::runtime::{Handle, Runtime};
+use tokio::{
+    runtime::{Handle, Runtime},
+    sync::Semaphore,
+    task::JoinHandle,
+};
 
 use super::*;
+
+mod groups;
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Cluster {
     store: RaftStore,
     service: Arc<Service>,
+    leading: Mutex<Option<JoinHandle<()>>>,
     runtime: Runtime,
     _dir: tempfile::TempDir,
 }
@@ -39,6 +46,9 @@ enum Delivery {
     Normal,
     LoseRequest,
     LoseResponse,
+    /// The request waits for a permit.
+    HoldRequest(Arc<Semaphore>),
+    HoldResponse(Arc<Semaphore>),
 }
 
 impl Cluster {
@@ -56,10 +66,22 @@ impl Cluster {
             disks: Default::default(),
             metrics: Default::default(),
         });
-        let term = Term::standalone(Arc::new(store.clone()));
-        let leader = service.clone();
-        runtime.spawn(async move { leader.lead(term).await });
-        Self { store, service, runtime, _dir: dir }
+        let cluster = Self { store, service, leading: Mutex::default(), runtime, _dir: dir };
+        cluster.elect(Duration::ZERO);
+        cluster
+    }
+
+    /// Starts a leadership, which has none of the previous one's locks and leases.
+    fn elect(&self, inherited_leases: Duration) {
+        let mut leading = self.leading.lock();
+        if let Some(previous) = leading.take() {
+            previous.abort();
+            assert!(self.runtime.block_on(previous).is_err());
+        }
+
+        let term = Term { inherited_leases, ..Term::standalone(Arc::new(self.store.clone())) };
+        let service = self.service.clone();
+        *leading = Some(self.runtime.spawn(async move { service.lead(term).await }));
     }
 
     /// Returns the handle of a further node.
@@ -79,6 +101,15 @@ impl Cluster {
                     Delivery::Normal => (service.execute(request).await, Dispatch::Sent),
                     Delivery::LoseRequest => (lost, Dispatch::Sent),
                     Delivery::LoseResponse => service.execute(request).map(|_| (lost, Dispatch::Sent)).await,
+                    Delivery::HoldRequest(gate) => {
+                        gate.acquire().await.unwrap().forget();
+                        (service.execute(request).await, Dispatch::Sent)
+                    }
+                    Delivery::HoldResponse(gate) => {
+                        let reply = service.execute(request).await;
+                        gate.acquire().await.unwrap().forget();
+                        (reply, Dispatch::Sent)
+                    }
                 }
             }
             .boxed()

@@ -36,14 +36,21 @@ const HEADER_PRAGMAS: &[&str] = &["application_id", "schema_version", "user_vers
 
 thread_local! {
     static HAS_SEEN_STATE: Cell<bool> = const { Cell::new(false) };
+    static HAS_SEEN_CHANGES: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `work`, and also returns whether it compiled a statement that may leave state in the connection. The statement
 /// need not run, because many pragmas take effect when they are compiled.
 pub(super) fn detect_state<T>(work: impl FnOnce() -> T) -> (T, bool) {
     HAS_SEEN_STATE.set(false);
+    HAS_SEEN_CHANGES.set(false);
     let output = work();
     (output, HAS_SEEN_STATE.get())
+}
+
+/// Whether the running [`detect_state`] has compiled a call of `changes()`.
+pub(super) fn has_seen_changes() -> bool {
+    HAS_SEEN_CHANGES.get()
 }
 
 pub(super) fn install(connection: &Connection) {
@@ -58,6 +65,9 @@ fn authorize(action: c_int, arguments: Arguments<'_>) -> c_int {
     if !arguments.is_ok_and(|[first, second]| is_stateless(action, first, second)) {
         HAS_SEEN_STATE.set(true);
     }
+    if action == ffi::SQLITE_FUNCTION && arguments.is_ok_and(|[_, name]| is_in(&["changes"], name)) {
+        HAS_SEEN_CHANGES.set(true);
+    }
 
     match arguments {
         Ok([first, second]) if is_allowed(action, first, second) => ffi::SQLITE_OK,
@@ -65,10 +75,11 @@ fn authorize(action: c_int, arguments: Arguments<'_>) -> c_int {
     }
 }
 
-/// Writes are not stateless, because SQLite cannot reset `total_changes()`.
 fn is_stateless(action: c_int, first: Option<&str>, second: Option<&str>) -> bool {
     match action {
         ffi::SQLITE_SELECT | ffi::SQLITE_READ | ffi::SQLITE_FUNCTION | ffi::SQLITE_RECURSIVE => true,
+        // Their counters are reset. A temporary or attached table has been detected when it was created.
+        ffi::SQLITE_INSERT | ffi::SQLITE_UPDATE | ffi::SQLITE_DELETE => true,
         // A connection with an open transaction is never reused.
         ffi::SQLITE_TRANSACTION | ffi::SQLITE_SAVEPOINT => true,
         ffi::SQLITE_PRAGMA => is_in(STATELESS_PRAGMAS, first) || (is_in(HEADER_PRAGMAS, first) && second.is_none()),

@@ -1,9 +1,10 @@
 //! Runs a guest's statements in the embedded SQLite, and cancels them when the call is dropped.
 //!
-//! A short read runs [inline](super::inline), and any other statement on a blocking thread. There it first runs
+//! A short statement runs [inline](super::inline), and any other on a blocking thread. There it first runs
 //! optimistically. If it writes, is part of a transaction or finds the file locked, it queues for the database's write lock and
 //! runs again. All containers on the node share that lock, and for a replicated database those on other nodes too. So they
-//! never see `SQLITE_BUSY` from each other, and a queued statement holds no thread.
+//! never see `SQLITE_BUSY` from each other, and a queued statement holds no thread. Neither does a guest's commit to a replicated
+//! database: it passes the lock on, and its result is held back until its group is durable.
 
 use std::{
     os::fd::OwnedFd,
@@ -14,7 +15,7 @@ use std::{
 };
 
 use rusqlite::ErrorCode;
-use sqlite_client::{Access, Database};
+use sqlite_client::{Access, Database, has_other_databases};
 use tokio::{
     runtime::Handle,
     sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit},
@@ -54,7 +55,10 @@ enum SharedDatabase {
         write_lock: Arc<Mutex<()>>,
         stamp: Option<FileStamp>,
     },
-    Replicated(Arc<Database>),
+    Replicated {
+        database: Arc<Database>,
+        is_grouped: bool,
+    },
 }
 
 /// Returns the session to the pool, or closes it, once the guest and any cancelled call have dropped it.
@@ -70,7 +74,7 @@ struct SessionSlot {
 struct Source {
     sqlite: Arc<Sqlite>,
     name: Arc<str>,
-    /// Only the guest's connections are pooled.
+    /// Only the guest's connections are pooled, and share commits.
     is_for_guest: bool,
     _permit: Arc<OwnedSemaphorePermit>,
 }
@@ -130,38 +134,41 @@ impl Connection {
 
     pub(super) async fn execute(&self, query: &Arc<Query>) -> Result<Output, Error> {
         let mut slot = self.slot.clone().lock_owned().await;
+        let is_own_transaction = slot.database()?.session.handle.is_autocommit();
         slot.database()?.prepare_first_attempt(query).await?;
-        if let Some(output) = slot.database()?.execute_inline(query) {
-            return Ok(output);
-        }
 
-        let source = slot.source.clone();
+        let mut inline = slot.database()?.execute_inline(query);
         loop {
-            // The lock holder needs no permit, because long reads must not delay its commit.
-            let is_locked = slot.database()?.session.handle.is_locked();
-            let permit = match is_locked {
-                true => None,
-                false => source.sqlite.shared.reader_threads.clone().acquire_owned().await.ok(),
+            let mut result;
+            (slot, result) = match inline.take() {
+                Some(result) => (slot, result.map(Attempt::Done)),
+                None => attempt(slot, query.clone()).await?,
             };
-            let execute = {
-                let query = query.clone();
-                move |session: &mut Session, cancelled| {
-                    let _permit = permit;
-                    session.execute(&query, cancelled)
-                }
-            };
+            if let Some(receipt) = slot.database()?.session.receipt.take()
+                && let Err(error) = receipt.wait().await
+            {
+                result = Err(Error::Cluster(error));
+            }
 
-            let attempt;
-            (slot, attempt) = run(slot, execute).await?;
-            match attempt {
-                Attempt::Done(output) => return Ok(output),
-                Attempt::NeedsLock => slot.database()?.lock_for_writing().await?,
+            match result {
+                Ok(Attempt::Done(output)) => return Ok(output),
+                Ok(Attempt::NeedsLock) => slot.database()?.lock_for_writing().await?,
+                Err(Error::Cluster(sqlite_client::Error::Conflict)) if is_own_transaction => {
+                    slot.database()?.lock_for_writing().await?;
+                }
                 // This is the request's first statement, so the guest has no state to lose.
-                Attempt::Stale => {
-                    let new = source.open().await?;
+                Ok(Attempt::Stale) => {
+                    let new = slot.source.clone().open().await?;
                     let stale = std::mem::replace(slot.database()?, new);
                     stale.close(&slot.runtime, ());
                     slot.database()?.prepare_first_attempt(query).await?;
+                }
+                Err(error) => {
+                    // The interface's error for a full database has no message.
+                    if let Error::Cluster(sqlite_client::Error::Full(message)) = &error {
+                        slot.source.sqlite.host.log(&format!("sqlite: {message}"));
+                    }
+                    return Err(explain(error));
                 }
             }
         }
@@ -228,7 +235,11 @@ impl Source {
             }
             Target::Replicated(cluster) => {
                 let session = Session::open_replicated(&self.sqlite.host, self.is_for_guest)?;
-                Ok(OpenDatabase { session, shared: SharedDatabase::Replicated(cluster.database(&self.name)) })
+                let database = cluster.database(&self.name);
+                Ok(OpenDatabase {
+                    session,
+                    shared: SharedDatabase::Replicated { database, is_grouped: self.is_for_guest },
+                })
             }
             Target::Unnamed(annotation) => Err(Error::NoWorkload(annotation)),
         }
@@ -258,7 +269,7 @@ impl OpenDatabase {
         }
     }
 
-    fn execute_inline(&mut self, query: &Query) -> Option<Output> {
+    fn execute_inline(&mut self, query: &Query) -> Option<Result<Output, Error>> {
         match self.shared {
             SharedDatabase::File { stamp: None, .. } => None,
             _ => self.session.execute_inline(query),
@@ -267,7 +278,7 @@ impl OpenDatabase {
 
     /// A replicated database needs a snapshot for an optimistic attempt. That costs a round trip, which an obvious write skips.
     async fn prepare_first_attempt(&mut self, query: &Query) -> Result<(), Error> {
-        let SharedDatabase::Replicated(database) = &self.shared else { return Ok(()) };
+        let SharedDatabase::Replicated { database, .. } = &self.shared else { return Ok(()) };
         if self.session.handle.is_locked() {
             return Ok(());
         }
@@ -286,13 +297,35 @@ impl OpenDatabase {
                 let guard = timeout(LOCK_TIMEOUT, write_lock.clone().lock_owned()).await;
                 Grant::FileLock(guard.map_err(|_| Error::Locked)?)
             }
-            SharedDatabase::Replicated(database) => {
+            // A failed group would not roll back the other databases.
+            SharedDatabase::Replicated { database, is_grouped: true } if !has_other_databases(&self.session.handle) => {
+                Grant::Replicated(Access::Write(database.lock_grouped(LOCK_TIMEOUT).await?))
+            }
+            SharedDatabase::Replicated { database, .. } => {
                 Grant::Replicated(Access::Write(database.lock(LOCK_TIMEOUT).await?))
             }
         };
         self.session.handle.begin(grant);
         Ok(())
     }
+}
+
+/// Runs `query` once on a blocking thread.
+async fn attempt(
+    mut slot: OwnedMutexGuard<SessionSlot>,
+    query: Arc<Query>,
+) -> Result<(OwnedMutexGuard<SessionSlot>, Result<Attempt, Error>), Error> {
+    // The lock holder needs no permit, because long reads must not delay its commit.
+    let permit = match slot.database()?.session.handle.is_locked() {
+        true => None,
+        false => slot.source.sqlite.shared.reader_threads.clone().acquire_owned().await.ok(),
+    };
+
+    run(slot, move |session, cancelled| {
+        let _permit = permit;
+        Ok(session.execute(&query, cancelled))
+    })
+    .await
 }
 
 /// Runs `work` on a blocking thread, which owns `slot` until it is done. Dropping the future sets the flag.

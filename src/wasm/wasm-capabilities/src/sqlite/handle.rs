@@ -2,7 +2,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use sqlite_client::{Access, SqliteFile, StatementCache};
+use sqlite_client::{Access, Receipt, SqliteFile, StatementCache};
 use tokio::{runtime::Handle as Runtime, sync::OwnedMutexGuard};
 
 use super::statements::Metadata;
@@ -39,6 +39,14 @@ impl Handle {
 
     pub(super) fn has_file_lock(&self) -> bool {
         self.file_lock.is_some()
+    }
+
+    /// See [`sqlite_client::Connection::receipt`].
+    pub(super) fn receipt(&self) -> Option<Receipt> {
+        match self.cache.connection() {
+            Backend::File(_) => None,
+            Backend::Replicated(connection) => connection.receipt(),
+        }
     }
 
     /// Takes a grant for its own kind of database. This must run on the async runtime.

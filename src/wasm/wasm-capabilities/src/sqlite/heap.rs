@@ -38,7 +38,10 @@ impl Entered {
     /// Adds `bytes` to a block, which then has `size` bytes.
     fn allocate(&mut self, bytes: usize, size: usize) -> bool {
         let result = match self.stack_base.abs_diff(stack_address()) {
-            _ if size > inline::MAX_ALLOCATION_BYTES && hooks::is_inline() => Err(Error::NotInline),
+            _ if size > inline::MAX_ALLOCATION_BYTES && hooks::is_inline() => {
+                hooks::forbid_commit();
+                Err(Error::NotInline)
+            }
             ..MAX_STACK_BYTES => self.charge.grow(bytes).map_err(|error| match error {
                 // A higher limit does not help on a full node.
                 ChargeError::OutOfMemory(OutOfMemory::Node { .. }) => Error::Memory(error),

@@ -1,4 +1,4 @@
-//! SQLite's progress and busy handlers. They are installed once, and act on the [`Mode`] of the current thread.
+//! SQLite's progress, busy and commit handlers. They are installed once, and act on the [`Mode`] of the current thread.
 
 use std::{
     cell::RefCell,
@@ -28,7 +28,11 @@ thread_local! {
 /// The kind of thread that runs a statement.
 pub(super) enum Mode {
     /// An async thread, whose CPU time is already charged to the container.
-    Inline { instructions_left: i32 },
+    Inline {
+        instructions_left: i32,
+        /// Cleared once the statement has to run again on a blocking thread.
+        may_commit: bool,
+    },
     Blocking {
         cancelled: Arc<AtomicBool>,
         meter: Box<dyn ThreadMeter>,
@@ -39,12 +43,13 @@ pub(super) enum Mode {
 
 impl Mode {
     pub(super) fn inline() -> Self {
-        Self::Inline { instructions_left: inline::MAX_INSTRUCTIONS }
+        Self::Inline { instructions_left: inline::MAX_INSTRUCTIONS, may_commit: true }
     }
 }
 
 pub(super) fn install(connection: &mut Connection) -> rusqlite::Result<()> {
     connection.busy_handler(Some(should_retry))?;
+    connection.commit_hook(Some(should_roll_back))?;
     connection.progress_handler(PROGRESS_INTERVAL, Some(should_interrupt))
 }
 
@@ -60,9 +65,27 @@ pub(super) fn is_inline() -> bool {
     MODE.with_borrow(|mode| matches!(mode, Some(Mode::Inline { .. })))
 }
 
+/// Makes an inline statement roll back. SQLite would commit one whose rows cannot be read.
+pub(super) fn forbid_commit() {
+    MODE.with_borrow_mut(|mode| {
+        if let Some(Mode::Inline { may_commit, .. }) = mode {
+            *may_commit = false;
+        }
+    });
+}
+
+fn should_roll_back() -> bool {
+    MODE.with_borrow_mut(|mode| {
+        let Some(Mode::Inline { instructions_left, may_commit }) = mode else { return false };
+        // SQLite calls the progress handler once more after the commit, and would report that it has failed.
+        *instructions_left = i32::MAX;
+        !*may_commit
+    })
+}
+
 fn should_interrupt() -> bool {
     MODE.with_borrow_mut(|mode| match mode {
-        Some(Mode::Inline { instructions_left }) => {
+        Some(Mode::Inline { instructions_left, .. }) => {
             *instructions_left -= PROGRESS_INTERVAL;
             *instructions_left <= 0
         }

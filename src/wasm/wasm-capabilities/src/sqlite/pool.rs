@@ -1,7 +1,7 @@
 //! A container's idle SQLite connections. Reusing one saves opening it, parsing the schema and preparing statements.
 //!
 //! A pooled connection behaves like a new one. It has compiled only statements that the [authorizer](super::authorizer) lists as
-//! stateless, none has failed, and it holds no transaction, lock or snapshot. A request's first statement checks the schema
+//! stateless, none has failed, its counters are reset, and it holds no transaction, lock or snapshot. A request's first statement checks the schema
 //! cookie, and `open` checks a file's [`FileStamp`]. An empty pool has no task or timer.
 
 use std::{collections::VecDeque, sync::Arc};

@@ -1,4 +1,4 @@
-//! Connection reuse and inline reads.
+//! Connection reuse and inline statements.
 
 use std::{
     fs,
@@ -22,7 +22,7 @@ use rustix::{
     io::{Errno, ReadWriteFlags, preadv2},
 };
 use sqlite_client::Database;
-use sqlite_proto::{Call, Head, PAGE_BYTES, Page, Pages, Reply, Request};
+use sqlite_proto::{Call, Head, LockTerms, PAGE_BYTES, Page, Pages, Reply, Request};
 use tokio::{
     runtime::Handle,
     time::{sleep, timeout},
@@ -56,12 +56,14 @@ fn image(sql: &str) -> Vec<u8> {
     fs::read(path).unwrap()
 }
 
-/// A read-only page store that grants no leases.
+/// A page store for one client. It grants no read leases.
 #[derive(Default)]
 struct Server {
     /// The version and content of the database.
     file: Mutex<(u64, Bytes)>,
     syncs: AtomicUsize,
+    /// The number of further commits that fail as after a failover.
+    conflicts: AtomicUsize,
 }
 
 impl Server {
@@ -84,7 +86,24 @@ impl Server {
                 };
                 Reply::Pages(Pages { pages: (read.first..read.first + read.count).map(page).collect() })
             }
-            _ => Reply::Rejected("the database is read-only".to_owned()),
+            Some(Call::Lock(_)) => {
+                let lock = Some(LockTerms { lease_micros: 1000, is_contended: false });
+                Reply::Head(Head { version, size: file.len() as u64, lock, ..Head::default() })
+            }
+            Some(Call::Commit(_)) if self.conflicts.load(Ordering::Relaxed) > 0 => {
+                self.conflicts.fetch_sub(1, Ordering::Relaxed);
+                Reply::Conflict(())
+            }
+            Some(Call::Commit(write)) => {
+                let mut image = file.to_vec();
+                image.resize(write.size as usize, 0);
+                for page in write.pages {
+                    image[page.number as usize * PAGE_BYTES..][..PAGE_BYTES].copy_from_slice(&page.data);
+                }
+                self.commit(image);
+                Reply::Committed(version + 1)
+            }
+            _ => Reply::Done(()),
         }
     }
 }
@@ -188,8 +207,6 @@ async fn connection_with_state_is_not_reused() {
         "BEGIN",
         "BEGIN IMMEDIATE",
         "SAVEPOINT s",
-        "INSERT INTO t VALUES (3, 30)",
-        "WITH n AS (SELECT 3) DELETE FROM t WHERE id IN n",
         "CREATE TEMP TABLE t (x)",
         "CREATE VIEW temp.v AS SELECT 1",
         "CREATE TEMP TRIGGER r AFTER INSERT ON t BEGIN SELECT 1; END",
@@ -212,6 +229,101 @@ async fn connection_with_state_is_not_reused() {
         assert_eq!(app.idle(), 0, "{sql}");
         assert_eq!(app.request(STATE).await, initial, "{sql}");
     }
+}
+
+#[tokio::test]
+async fn connection_that_has_written_is_reused_with_new_counters() {
+    const COUNTERS: &str = "SELECT last_insert_rowid(), changes(), total_changes()";
+    let app = App::replicated(TABLE);
+    for id in 3..8 {
+        let connection = open(&app.sqlite).await;
+        assert_eq!(run(&connection, COUNTERS).await, "Integer(0) Integer(0) Integer(0)");
+        assert_eq!([connection.last_insert_rowid().await as u64, connection.changes().await], [0, 0]);
+
+        run(&connection, "UPDATE t SET x = 0 WHERE id < 3").await;
+        assert_eq!(connection.changes().await, 2);
+        run(&connection, "INSERT INTO t (x) VALUES (changes())").await;
+        assert_eq!(run(&connection, "SELECT x FROM t WHERE id = last_insert_rowid()").await, "Integer(2)");
+        assert_eq!(run(&connection, COUNTERS).await, format!("Integer({id}) Integer(1) Integer(3)"));
+        drop(connection);
+        assert_eq!(app.idle(), 1);
+    }
+}
+
+#[tokio::test]
+async fn short_write_and_read_only_transaction_need_no_hand_off() {
+    let app = App::replicated(TABLE);
+    for request in 1..10 {
+        let connection = open(&app.sqlite).await;
+        for sql in ["UPDATE t SET x = x + 1 WHERE id = 1", "BEGIN"] {
+            run(&connection, sql).await;
+        }
+        let sql = "SELECT x FROM t WHERE id = 1 LIMIT ?".to_owned();
+        let output = connection.execute(sql, vec![Value::Integer(request)]).await.unwrap();
+        assert!(matches!(output.batch.rows[0].values[..], [Value::Integer(x)] if x == 10 + request));
+        run(&connection, "COMMIT").await;
+
+        let hand_offs = app.hand_offs();
+        assert!(request < 3 || hand_offs == 0, "request {request} made {hand_offs} hand-offs");
+    }
+}
+
+#[tokio::test]
+async fn write_that_exceeds_an_inline_limit_or_fails_halfway_is_applied_once() {
+    let app = App::replicated(&format!("{TABLE} CREATE TABLE large AS SELECT 0 AS n, zeroblob(30000) AS x;"));
+    let connection = open(&app.sqlite).await;
+    let execute =
+        async |sql: &str, parameter| connection.execute(sql.to_owned(), vec![Value::Integer(parameter)]).await;
+
+    // Some of these use up their instructions just as they commit.
+    let slow = "UPDATE t SET x = x + (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) SELECT min(i) FROM n)
+        WHERE id = 1";
+    for rows in 0..600 {
+        execute(slow, rows).await.unwrap();
+    }
+    assert_eq!(run(&connection, READ).await, "Integer(610)");
+
+    for _ in 0..4 {
+        execute("UPDATE large SET n = n + ? RETURNING x", 1).await.unwrap();
+    }
+    assert_eq!(run(&connection, "SELECT n FROM large").await, "Integer(4)");
+
+    let partial = "INSERT OR FAIL INTO t VALUES (NULL, 7), (?, 8)";
+    for id in [100, 200, 300] {
+        execute(partial, id).await.unwrap();
+    }
+    assert!(execute(partial, 1).await.is_err());
+    assert_eq!(run(&connection, "SELECT count(*) FROM t WHERE x = 7").await, "Integer(4)");
+}
+
+#[tokio::test]
+async fn transaction_continues_after_a_read_has_left_the_inline_path() {
+    const LARGE: &str = "SELECT length(upper(x)) FROM large";
+    let app = App::replicated(&format!("{TABLE} CREATE TABLE large AS SELECT printf('%.30000c', 'a') AS x;"));
+    let connection = open(&app.sqlite).await;
+    for _ in 0..4 {
+        for sql in ["BEGIN", LARGE, "UPDATE t SET x = 0", "ROLLBACK"] {
+            run(&connection, sql).await;
+        }
+        assert_eq!(run(&connection, READ).await, "Integer(10)");
+    }
+}
+
+#[tokio::test]
+async fn failed_group_repeats_a_statement_and_fails_a_transaction() {
+    const INCREMENT: &str = "UPDATE t SET x = x + 1 WHERE id = 1";
+    let app = App::replicated(TABLE);
+    let connection = open(&app.sqlite).await;
+    for _ in 0..4 {
+        app.server.conflicts.store(2, Ordering::Relaxed);
+        run(&connection, INCREMENT).await;
+    }
+
+    app.server.conflicts.store(1, Ordering::Relaxed);
+    run(&connection, "BEGIN").await;
+    run(&connection, INCREMENT).await;
+    assert!(error(&connection, "COMMIT").await.ends_with("run it again"));
+    assert_eq!(run(&connection, READ).await, "Integer(14)");
 }
 
 #[tokio::test]
@@ -372,6 +484,8 @@ async fn only_bounded_reads_run_inline() {
         ("SELECT sum(x), max(length(x)) FROM t WHERE id > 0", 0),
         ("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000) SELECT max(i) FROM n", 1),
         ("SELECT x FROM t WHERE x LIKE '%1%'", 1),
+        ("SELECT x FROM t WHERE id = 1 AND x LIKE '%1%'", 0),
+        (&format!("SELECT x FROM t WHERE id = 1 AND x LIKE '%1%{}'", "%".repeat(100)), 1),
         ("SELECT matches FROM g", 1),
         ("SELECT count(*) FROM t", 1),
         ("SELECT x FROM large", 1),

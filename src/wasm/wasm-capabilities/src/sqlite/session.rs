@@ -17,7 +17,9 @@ use rusqlite::{
     params_from_iter,
     types::ValueRef,
 };
-use sqlite_client::{SqliteFile, with_quota, without_blocking};
+use sqlite_client::{
+    Counters, Receipt, SqliteFile, has_other_databases, splitter::tokens, with_quota, without_blocking,
+};
 
 use super::{
     Error, authorizer,
@@ -25,7 +27,7 @@ use super::{
     handle::{Backend, Handle},
     heap::{Heap, with_overdraft},
     hooks::{self, Mode},
-    schema,
+    inline, schema,
     statements::{self, Statements, prepare},
 };
 use crate::{Host, charge::Charge, database::Batch};
@@ -59,7 +61,7 @@ impl Query {
 
     /// Whether the statement's first keyword shows that it will need the write lock.
     pub(super) fn is_obviously_write(&self) -> bool {
-        let keyword = self.sql.split_ascii_whitespace().next().unwrap_or_default();
+        let keyword = tokens(&self.sql).next().unwrap_or_default();
         ["BEGIN", "INSERT", "UPDATE", "DELETE", "REPLACE"].iter().any(|write| write.eq_ignore_ascii_case(keyword))
     }
 }
@@ -87,8 +89,15 @@ pub(super) enum Attempt {
 /// An open database.
 pub(super) struct Session {
     pub(super) handle: Handle,
-    /// Whether no statement has failed or left state that [`Self::reset`] cannot clear.
+    /// The condition for the result of the latest statement. The caller must take and await it.
+    pub(super) receipt: Option<Receipt>,
+    /// Whether the session may be pooled, and no statement has failed.
     is_reusable: bool,
+    /// Whether a statement has left state that [`Self::reset`] cannot clear, or that a rollback would change.
+    has_state: bool,
+    /// Whether all statements of the open transaction have run inline. It has then only read, so it can begin again.
+    is_inline_transaction: bool,
+    counters: Counters,
     /// The schema cookie before the session's first statement.
     schema_version: Option<i64>,
     /// Whether the next statement is a request's first, and has to read the cookie.
@@ -120,10 +129,15 @@ impl Session {
         backend.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, MAX_SQL_BYTES)?;
         authorizer::install(&backend);
         hooks::install(&mut backend)?;
+        let counters = heap.enter(|| Ok(Counters::install(&backend)?))?;
 
         Ok(Self {
             handle: Handle::new(backend),
+            receipt: None,
             is_reusable,
+            has_state: false,
+            is_inline_transaction: false,
+            counters,
             schema_version: None,
             must_check_schema: is_reusable,
             heap,
@@ -134,13 +148,16 @@ impl Session {
     /// Prepares the session for another request, without blocking. Returns false if it would differ from a new one.
     pub(super) fn reset(&mut self) -> bool {
         // A read of `temp.sqlite_schema` opens that database, although the authorizer reports only a read.
-        let has_temp_database = self.handle.is_readonly("temp").is_ok();
-        if !self.is_reusable || has_temp_database || self.handle.is_locked() || !self.handle.is_autocommit() {
+        let has_temp_database = has_other_databases(&self.handle);
+        let is_busy = self.handle.is_locked() || !self.handle.is_autocommit();
+        if !self.is_reusable || self.has_state || has_temp_database || is_busy {
             return false;
         }
 
         // A call that was cancelled before it ran still has its snapshot.
         self.handle.finish_statement();
+        self.receipt = None;
+        self.counters.reset(&self.handle);
         self.must_check_schema = true;
 
         let is_large = self.memory() > MAX_IDLE_CACHE_BYTES;
@@ -171,44 +188,61 @@ impl Session {
     }
 
     pub(super) fn changes(&self) -> u64 {
-        self.handle.changes()
+        self.counters.changes(&self.handle)
     }
 
     /// Runs `query` on an async thread. Returns `None`, with no effect, if it needs [`Self::execute`].
-    pub(super) fn execute_inline(&mut self, query: &Query) -> Option<Output> {
-        if self.handle.is_locked() || !self.handle.is_autocommit() {
+    pub(super) fn execute_inline(&mut self, query: &Query) -> Option<Result<Output, Error>> {
+        // A failure rolls the transaction back, so that must have nothing to lose.
+        let is_own_transaction = self.handle.is_autocommit();
+        let is_locked = self.handle.is_locked();
+        if self.handle.has_file_lock()
+            || (is_locked && self.has_state)
+            || !(is_own_transaction || self.is_inline_transaction)
+        {
             return None;
         }
 
+        let may_write = is_locked && is_own_transaction;
         let charge = Charge::new(&self.host);
         let must_check_schema = self.must_check_schema;
         let schema_version = self.schema_version;
-        let read = || {
+        let run = || {
             self.handle.cache.with(|file, cached| {
-                statements::find_inline(cached, &query.sql).ok_or(Error::NotInline)?;
+                let statement = statements::find_inline(cached, &query.sql).ok_or(Error::NotInline)?;
+                if !(may_write || statement.readonly()) {
+                    return Err(Error::NotInline);
+                }
                 if must_check_schema && schema_version != Some(statements::schema_version(file, cached)?) {
                     return Err(Error::NotInline);
                 }
 
                 let statement = statements::find_inline(cached, &query.sql).ok_or(Error::NotInline)?;
-                read_rows(statement, &query.parameters, charge)
+                inline::with_short_patterns(file, || read_rows(statement, &query.parameters, charge))
             })
         };
-        // After any error the snapshot stays, and the next attempt reports the error if it is the statement's own.
-        let output = hooks::with_mode(Mode::inline(), || without_blocking(|| self.heap.enter(read))).ok()?;
+        let result = hooks::with_mode(Mode::inline(), || without_blocking(|| self.heap.enter(run)));
 
-        self.handle.finish_statement();
+        // After an error the snapshot or the lock stays, and the next attempt reports the error if it is the statement's own. Only
+        // `OR FAIL` commits despite one.
+        if result.is_err() && !self.handle.receipt().is_some_and(|receipt| receipt.is_member()) {
+            if is_own_transaction || !self.handle.is_autocommit() {
+                return None;
+            }
+            let restarted = self.heap.enter(|| Ok(self.handle.execute_batch("BEGIN")?));
+            return restarted.err().map(|error| self.finish_statement(Err(error)));
+        }
+
         self.must_check_schema = false;
-        Some(output)
+        self.is_inline_transaction = is_locked && !self.handle.is_autocommit();
+        Some(self.finish_statement(result))
     }
 
     /// Runs `query`. This blocks.
     pub(super) fn execute(&mut self, query: &Query, cancelled: Arc<AtomicBool>) -> Result<Attempt, Error> {
         let locked = self.handle.is_locked();
-        let is_own_transaction = self.handle.is_autocommit();
         let charge = Charge::new(&self.host);
         let host = self.host.clone();
-        let mut is_write = false;
         let mut must_check_schema = self.must_check_schema;
         let mut schema_version = self.schema_version;
         let result = self.run(cancelled, |file, cached| {
@@ -226,9 +260,15 @@ impl Session {
                 must_check_schema = false;
             }
 
-            if let Some((mut statement, metadata)) = statements::take(cached, &query.sql) {
+            if let Some((mut statement, mut metadata)) = statements::take(cached, &query.sql) {
+                if !locked && !statement.readonly() {
+                    cached.push((statement, metadata));
+                    return Ok(Attempt::NeedsLock);
+                }
+
+                statements::inspect(file, &mut metadata);
                 let output = read_rows(&mut statement, &query.parameters, charge)?;
-                statements::put_back(file, cached, statement, metadata);
+                statements::put_back(cached, statement, metadata);
                 return Ok(Attempt::Done(output));
             }
 
@@ -237,8 +277,7 @@ impl Session {
                 Err(error) if !locked && error.to_string().starts_with("no such ") => return Ok(Attempt::NeedsLock),
                 statement => statement?,
             };
-            is_write = !statement.readonly();
-            if !locked && is_write {
+            if !locked && !statement.readonly() {
                 return Ok(Attempt::NeedsLock);
             }
             if has_more {
@@ -253,13 +292,12 @@ impl Session {
         });
         self.must_check_schema = must_check_schema;
         self.schema_version = schema_version;
-        self.is_reusable &= !is_write && matches!(result, Ok(Attempt::Done(_) | Attempt::NeedsLock));
+        self.is_reusable &= matches!(result, Ok(Attempt::Done(_) | Attempt::NeedsLock));
 
         match result {
             Err(error) if !locked && error.code() == Some(ErrorCode::DatabaseBusy) => Ok(Attempt::NeedsLock),
             // Under the lock, nothing overwrites the pages of a long read.
             Err(Error::Cluster(sqlite_client::Error::SnapshotTooOld)) if !locked => Ok(Attempt::NeedsLock),
-            Err(Error::Cluster(sqlite_client::Error::Conflict)) if is_own_transaction => Ok(Attempt::NeedsLock),
             result => result,
         }
     }
@@ -319,7 +357,7 @@ impl Session {
         let metered = || {
             let (result, has_state) = authorizer::detect_state(|| self.handle.cache.with(work));
             if has_state {
-                self.is_reusable = false;
+                self.has_state = true;
                 // `PRAGMA busy_timeout` replaces the busy handler.
                 hooks::install(self.handle.cache.clear())?;
             }
@@ -327,11 +365,16 @@ impl Session {
         };
         let result = hooks::with_mode(mode, || with_quota(self.host.disk_quota(), || self.heap.enter(metered)));
 
+        self.is_inline_transaction = false;
+        self.finish_statement(result)
+    }
+
+    /// Releases the snapshot or the lock unless a transaction is open, and replaces an I/O error with its cause.
+    fn finish_statement<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
+        // An app may act on an error, such as a duplicate key, without ending its transaction.
+        self.receipt = if result.is_err() || self.handle.is_autocommit() { self.handle.receipt() } else { None };
+
         let cause = self.handle.finish_statement();
-        // The interface's error for a full database has no message.
-        if let Some(sqlite_client::Error::Full(message)) = &cause {
-            self.host.log(&format!("sqlite: {message}"));
-        }
         result.map_err(|error| cause.map_or(error, Error::Cluster))
     }
 }

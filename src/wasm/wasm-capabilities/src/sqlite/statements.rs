@@ -1,14 +1,17 @@
-//! Prepares a connection's statements, and caches its queries.
+//! Prepares a connection's statements, and caches the small ones that apps repeat.
 
 use rusqlite::{Batch, Connection, Statement, StatementStatus, fallible_iterator::FallibleIterator};
-use sqlite_client::statement::starts_with;
+use sqlite_client::statement::{starts_with, with_opaque_limit};
 
-use super::{Error, inline};
+use super::{Error, authorizer, inline};
 
 const MAX_STATEMENTS: usize = 32;
 const MAX_SQL_BYTES: usize = 4 << 10;
 /// The memory of a compiled statement. Through views, a short query can need any amount.
 const MAX_STATEMENT_BYTES: i32 = 64 << 10;
+
+/// The first keywords of the statements that are cached.
+const KEYWORDS: [&str; 9] = ["SELECT", "WITH", "INSERT", "UPDATE", "DELETE", "REPLACE", "BEGIN", "COMMIT", "END"];
 
 const SCHEMA_VERSION: &str = "PRAGMA schema_version";
 
@@ -23,16 +26,17 @@ pub(super) struct Metadata {
 
 /// Prepares the first statement, and returns whether another follows. rusqlite's own check recurses once for each further statement.
 pub(super) fn prepare<'a>(file: &'a Connection, sql: &str) -> Result<(Statement<'a>, bool), Error> {
-    let mut statements = Batch::new(file, sql);
+    let sql = if sql.len() <= MAX_SQL_BYTES { with_opaque_limit(sql) } else { sql.into() };
+    let mut statements = Batch::new(file, &sql);
     let first = statements.next()?.ok_or(Error::NoStatement)?;
     Ok((first, !matches!(statements.next(), Ok(None))))
 }
 
-/// Caches a statement after its first run, if it is a small query.
+/// Caches a statement after its first run, if it is small.
 pub(super) fn insert<'c>(cached: &mut Statements<'c>, sql: &str, statement: Statement<'c>) {
     if sql.len() <= MAX_SQL_BYTES
-        && statement.readonly()
-        && ["SELECT", "WITH"].into_iter().any(|keyword| starts_with(sql, &[keyword]))
+        && (statement.readonly() || !authorizer::has_seen_changes())
+        && KEYWORDS.into_iter().any(|keyword| starts_with(sql, &[keyword]))
         && statement.get_status(StatementStatus::MemUsed) <= MAX_STATEMENT_BYTES
         && !was_recompiled(&statement)
     {
@@ -45,21 +49,19 @@ pub(super) fn take<'c>(cached: &mut Statements<'c>, sql: &str) -> Option<(Statem
     Some(cached.remove(index))
 }
 
-/// Returns a statement to the cache after a successful run, which has confirmed that it matches the schema.
-pub(super) fn put_back<'c>(
-    file: &Connection,
-    cached: &mut Statements<'c>,
-    statement: Statement<'c>,
-    mut metadata: Metadata,
-) {
-    if was_recompiled(&statement) {
-        return;
-    }
-
+/// Decides whether a statement may run inline, before its second run. Inspecting a write sets `changes()` to 0, which that run
+/// then replaces.
+pub(super) fn inspect(file: &Connection, metadata: &mut Metadata) {
     if metadata.runs_inline.is_none() {
         metadata.runs_inline = Some(inline::is_bounded(file, &metadata.sql).unwrap_or(false));
     }
-    push(cached, statement, metadata);
+}
+
+/// Returns a statement to the cache after a successful run, which has confirmed that it matches the schema.
+pub(super) fn put_back<'c>(cached: &mut Statements<'c>, statement: Statement<'c>, metadata: Metadata) {
+    if !was_recompiled(&statement) {
+        push(cached, statement, metadata);
+    }
 }
 
 /// Returns the cached statement for `sql`, if it may run inline.
