@@ -63,7 +63,23 @@ pub async fn measure_sqlite(setup: &Setup<'_>, report: &mut Report) -> Result<()
         let name = format!("{}: SQLite {what}, {CLIENTS} readers and 1 writer", setup.name);
         record(report, &name, names, results.map(|rates| rates[index]));
     }
+    measure_query_forms(setup, report).await?;
     measure_single_read(setup, report).await
+}
+
+/// Compares the time of a point read in each form with that of a plain one.
+async fn measure_query_forms(setup: &Setup<'_>, report: &mut Report) -> Result<(), BenchError> {
+    let sides = [Side::Guest(&setup.replicated)];
+    let [plain] = median_rates(setup.arguments, sides, Load::new(Operation::Read, 1)).await?;
+    for (form, description) in [("like", "with LIKE"), ("limit", "with LIMIT ?"), ("transaction", "inside BEGIN")] {
+        let [rate] = median_rates(setup.arguments, sides, Load::new(Operation::ReadAs(form), 1)).await?;
+        report.record_ratio(
+            format!("{}: time of a point read {description} / plain", setup.name),
+            Better::Lower,
+            plain / rate,
+        );
+    }
+    Ok(())
 }
 
 /// Compares the CPU time of a request that opens a database and reads one row with that of an empty request.

@@ -28,6 +28,8 @@ const KEYS_PER_BATCH: u32 = 1000;
 pub enum Operation {
     /// Selects a random row by its primary key.
     Read,
+    /// Like [`Self::Read`], in another of the guest's forms of that query.
+    ReadAs(&'static str),
     /// Updates a random row.
     Update,
     /// Appends a row.
@@ -65,7 +67,8 @@ pub struct Target {
 impl Load {
     /// Each request makes one write or 100 reads, whatever the number of clients.
     pub const fn new(operation: Operation, clients: usize) -> Self {
-        let is_read = matches!(operation, Operation::Read | Operation::Get | Operation::GetUncached);
+        let is_read =
+            matches!(operation, Operation::Read | Operation::ReadAs(_) | Operation::Get | Operation::GetUncached);
         let per_request = if is_read { READS_PER_REQUEST } else { 1 };
         Self { operation, per_request, clients }
     }
@@ -148,7 +151,8 @@ impl Target {
         let count = load.per_request;
         let fetch_add = |counter: &Cell<u32>, amount: u32| counter.replace(counter.get() + amount);
         match load.operation {
-            Operation::Read => format!("/read/{database}/{loaded_rows}/{count}"),
+            Operation::Read => format!("/read/{database}/{loaded_rows}/{count}/plain"),
+            Operation::ReadAs(form) => format!("/read/{database}/{loaded_rows}/{count}/{form}"),
             Operation::Update => {
                 fetch_add(&self.row_updates, count);
                 format!("/update/{database}/{loaded_rows}/{count}")

@@ -53,7 +53,7 @@ fn run(segments: &[&str]) -> Result<String> {
         ["add-tables", database, count] => Table::open(database)?.add_tables(count.parse()?)?,
         ["load", database, first, count] => Table::open(database)?.load(first.parse()?, count.parse()?)?,
         ["insert", database, first, count] => Table::open(database)?.insert(first.parse()?, count.parse()?)?,
-        ["read", database, rows, count] => Table::open(database)?.read(rows.parse()?, count.parse()?)?,
+        ["read", database, rows, count, form] => Table::open(database)?.read(rows.parse()?, count.parse()?, form)?,
         ["update", database, rows, count] => Table::open(database)?.update(rows.parse()?, count.parse()?)?,
         ["rewrite", database, rows, count] => Table::open(database)?.rewrite(rows.parse()?, count.parse()?)?,
         ["totals", database] => return Table::open(database)?.totals(),

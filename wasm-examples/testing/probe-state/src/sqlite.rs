@@ -56,15 +56,31 @@ impl Table {
     }
 
     /// Reads and checks `count` random rows among the first `rows`, each in its own transaction.
-    pub fn read(&self, rows: NonZeroU32, count: u32) -> Result<()> {
+    pub fn read(&self, rows: NonZeroU32, count: u32, form: &str) -> Result<()> {
         for _ in 0..count {
             let id = random_id(rows);
-            let values = self.query("SELECT payload FROM items WHERE id = ?", &[Value::Integer(id.into())])?;
+            let values = self.select(Value::Integer(id.into()), form)?;
             if !matches!(&values[..], [Value::Blob(bytes)] if *bytes == payload(id, PAYLOAD_BYTES)) {
                 return Err(format!("row {id} is missing or has a wrong payload").into());
             }
         }
         Ok(())
+    }
+
+    /// Selects a row's payload in one of the forms that ORMs generate.
+    fn select(&self, id: Value, form: &str) -> Result<Vec<Value>> {
+        match form {
+            "plain" => self.query("SELECT payload FROM items WHERE id = ?", &[id]),
+            "like" => self.query("SELECT payload FROM items WHERE id = ? AND version LIKE '_%'", &[id]),
+            "limit" => self.query("SELECT payload FROM items WHERE id = ? LIMIT ?", &[id, Value::Integer(1)]),
+            "transaction" => {
+                self.0.execute("BEGIN", &[])?;
+                let values = self.select(id, "plain")?;
+                self.0.execute("COMMIT", &[])?;
+                Ok(values)
+            }
+            _ => Err("unknown form".into()),
+        }
     }
 
     /// Updates `count` random rows among the first `rows`, each in its own transaction.
