@@ -44,7 +44,7 @@ impl Cgroup {
         assert!(matches!(capacity.as_str(), "524288Ki" | "512Mi"), "{capacity}");
 
         cluster.import("probe.wasm", "coracle.local/probe:v1");
-        cluster.apply(&Pod::probe("neighbour", &["sleep", "600000"]).container(guaranteed("16Mi")));
+        cluster.apply(&Pod::probe("neighbour", &["sleep", "86400000"]).container(guaranteed("16Mi")));
         cluster.wait_for("condition=Ready", "pod/neighbour");
         cluster
     }
