@@ -23,6 +23,7 @@
 //! | Requests with reuse | wasmtime's support for concurrent calls, and Coracle's limits and accounting | A second engine for WASI 0.2, which would split the pool and the code cache |
 //! | Requests with Service links | One call of the guest's `realloc` for each name and each value | A change to the canonical ABI |
 //! | API creates | Raft's threads take a quarter of the CPU. Allocating, copying and comparing take a fifth | A typed handler for each kind instead of one for JSON trees, and so a larger binary |
+//! | Concurrent SQLite commits | HTTP and a new instance, and then encrypting and storing each changed page in the Raft log and the keyspace | Replicating the changed bytes instead of whole pages |
 //! | Sequential key-value writes | CPU in Raft, the agent's relay and the API's handler chain | A second path to the store, with its own authorization |
 
 mod agent;
