@@ -182,8 +182,9 @@ impl CpuMeter {
                 // The guest woke its own task when it yielded, so the new ticket will be polled.
                 burst += used;
                 ticket = self.requeue(burst);
-                // This makes the executor poll for I/O between any two slices of a busy guest.
-                if burst >= CPU_BOUND_AFTER {
+                // This makes the executor poll for I/O between any two slices of a busy guest. An idle thread does that anyway, and
+                // each empty poll would wake it.
+                if burst >= CPU_BOUND_AFTER && self.scheduler.is_contended() {
                     empty_polls = EVENT_INTERVAL - 1;
                 }
             } else {

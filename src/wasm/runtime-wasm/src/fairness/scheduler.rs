@@ -83,7 +83,7 @@ impl Scheduler {
     /// Admits a slice of a guest that has no ticket.
     pub fn admit(self: &Arc<Self>, pod: &PodAccount) -> Admission {
         self.record_activity(pod);
-        if !self.is_contended.load(Relaxed) || !self.is_shared() {
+        if !self.is_contended() || !self.is_shared() {
             return Admission::Uncontended;
         }
 
@@ -112,7 +112,7 @@ impl Scheduler {
 
     /// Counts `used` against the Pod's share. Time on a spare CPU is free.
     pub fn charge(&self, pod: &PodAccount, used: Duration) {
-        if self.is_contended.load(Relaxed) {
+        if self.is_contended() {
             self.state.lock().queue.charge(pod, used);
         }
     }
@@ -139,6 +139,11 @@ impl Scheduler {
             self.last_pod.store(pod.id, Relaxed);
             self.has_switched.store(true, Relaxed);
         }
+    }
+
+    /// Returns whether a guest has a turn on every CPU.
+    pub fn is_contended(&self) -> bool {
+        self.is_contended.load(Relaxed)
     }
 
     /// Returns whether several Pods have been active recently.
