@@ -10,6 +10,9 @@ use rusqlite::{
     functions::{Context, FunctionFlags},
 };
 
+/// Reads one counter. The handle must be an open connection that no other thread uses.
+type Read = unsafe fn(&Counters, *mut ffi::sqlite3) -> i64;
+
 /// The counters of one connection.
 #[derive(Clone, Default)]
 pub struct Counters {
@@ -21,13 +24,13 @@ impl Counters {
     /// Replaces the SQL functions `changes` and `total_changes` with ones that count from the latest reset.
     pub fn install(connection: &Connection) -> rusqlite::Result<Self> {
         let counters = Self::default();
-        for (name, index) in [("changes", 0), ("total_changes", 1)] {
+        for (name, read) in [("changes", Self::latest as Read), ("total_changes", Self::total)] {
             let counters = counters.clone();
             // SAFETY: The handle is only stored here.
             let handle = AtomicPtr::new(unsafe { connection.handle() });
             let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
             // SAFETY: Only the open connection calls its function.
-            let function = move |_: &mut Context<'_>| Ok(unsafe { counters.read(handle.load(Relaxed)) }[index]);
+            let function = move |_: &mut Context<'_>| Ok(unsafe { read(&counters, handle.load(Relaxed)) });
             connection.create_scalar_function(name, 0, flags, function)?;
         }
         Ok(counters)
@@ -43,18 +46,21 @@ impl Counters {
     /// Returns the number of rows that the latest write since the reset has changed.
     pub fn changes(&self, connection: &Connection) -> u64 {
         // SAFETY: As above.
-        let [changes, _] = unsafe { self.read(connection.handle()) };
-        changes.unsigned_abs()
+        unsafe { self.latest(connection.handle()) }.unsigned_abs()
     }
 
-    /// Returns the changes of the latest write, and the total.
-    ///
     /// # Safety
-    /// `handle` must be an open connection that no other thread uses.
-    unsafe fn read(&self, handle: *mut ffi::sqlite3) -> [i64; 2] {
+    /// See [`Read`].
+    unsafe fn latest(&self, handle: *mut ffi::sqlite3) -> i64 {
         // SAFETY: Guaranteed by the caller.
-        let [changes, total] = unsafe { [ffi::sqlite3_changes64(handle), ffi::sqlite3_total_changes64(handle)] };
-        let total = total - self.baseline.load(Relaxed);
-        [if total == 0 { 0 } else { changes }, total]
+        unsafe { if self.total(handle) == 0 { 0 } else { ffi::sqlite3_changes64(handle) } }
+    }
+
+    /// # Safety
+    /// See [`Read`].
+    unsafe fn total(&self, handle: *mut ffi::sqlite3) -> i64 {
+        // SAFETY: Guaranteed by the caller.
+        let total = unsafe { ffi::sqlite3_total_changes64(handle) };
+        total - self.baseline.load(Relaxed)
     }
 }

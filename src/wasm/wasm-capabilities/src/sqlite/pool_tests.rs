@@ -207,6 +207,8 @@ async fn connection_with_state_is_not_reused() {
         "BEGIN",
         "BEGIN IMMEDIATE",
         "SAVEPOINT s",
+        "INSERT INTO t VALUES (3, 30)",
+        "WITH n AS (SELECT 3) DELETE FROM t WHERE id IN n",
         "CREATE TEMP TABLE t (x)",
         "CREATE VIEW temp.v AS SELECT 1",
         "CREATE TEMP TRIGGER r AFTER INSERT ON t BEGIN SELECT 1; END",

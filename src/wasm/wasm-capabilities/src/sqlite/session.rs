@@ -150,7 +150,10 @@ impl Session {
         // A read of `temp.sqlite_schema` opens that database, although the authorizer reports only a read.
         let has_temp_database = has_other_databases(&self.handle);
         let is_busy = self.handle.is_locked() || !self.handle.is_autocommit();
-        if !self.is_reusable || self.has_state || has_temp_database || is_busy {
+        // A write changes the file's stamp, so the next request would close the session.
+        let has_changed_file =
+            matches!(self.handle.cache.connection(), Backend::File(_)) && self.handle.total_changes() > 0;
+        if !self.is_reusable || self.has_state || has_temp_database || is_busy || has_changed_file {
             return false;
         }
 
