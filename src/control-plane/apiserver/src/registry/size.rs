@@ -1,18 +1,20 @@
 //! Limits on the size of an object.
 //!
 //! Each limit leaves room for the later stages of the object's life: a spec for its status, and both for the deletion. An object
-//! that is already larger, because an earlier release stored it, can be changed unless it grows.
+//! that is already larger, such as one whose status has used its room, can be changed unless it grows.
 
-use apimachinery::budget::{self, OBJECT_VALUES_MAX, Size};
+use apimachinery::{
+    budget::{self, OBJECT_VALUES_MAX, Size},
+    meta::is_deleting,
+};
 use serde_json::Value;
 
-use super::meta;
 use crate::{encoding::EncodedObject, endpoints::Failure, fail, resources::Resource};
 
 /// The part of the store's limit that each later stage gets.
 const STAGE_BYTES: usize = 16 << 10;
 
-/// What a write adds to an object, in the order of the object's life.
+/// The kind of a write, in the order of an object's life.
 #[derive(Debug, Clone, Copy)]
 pub enum Stage {
     /// The main resource.
@@ -27,7 +29,7 @@ impl Stage {
     /// Returns the stage of a write that replaces `old`.
     pub fn of(is_subresource: bool, old: Option<&Value>) -> Self {
         match old {
-            Some(old) if !meta::str_field(old, "deletionTimestamp").is_empty() => Self::Deletion,
+            Some(old) if is_deleting(old) => Self::Deletion,
             _ if is_subresource => Self::Status,
             _ => Self::Spec,
         }

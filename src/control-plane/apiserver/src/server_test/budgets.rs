@@ -1,4 +1,4 @@
-//! What one request may make the server hold in memory.
+//! The size and memory limits of one request.
 
 use super::*;
 use crate::endpoints::protobuf;
