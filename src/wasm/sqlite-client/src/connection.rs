@@ -68,15 +68,18 @@ impl Connection {
     /// Sets the version for the next transaction. All versions of a connection must be of the same database. The calls to the
     /// servers run on `runtime`. No transaction may have read the database yet.
     pub fn begin(&self, access: Access, runtime: Handle) {
-        self.file.lock().set_access(Some((access, runtime)));
+        let mut file = self.file.lock();
+        file.has_other_databases = matches!(access, Access::Write(_)) && has_other_databases(&self.connection);
+        file.set_access(Some((access, runtime)));
     }
 
     /// Releases the snapshot or the write lock, unless a transaction is open. Call it after each statement.
     pub fn release(&self) {
         let mut file = self.file.lock();
-        file.has_other_databases = has_other_databases(&self.connection);
         if self.connection.is_autocommit() {
             file.set_access(None);
+        } else {
+            file.has_other_databases = has_other_databases(&self.connection);
         }
     }
 
