@@ -54,9 +54,9 @@ impl Committer {
                     () = database.wake_committer.notified() => {}
                     Some(()) = OptionFuture::from(deadline.map(|deadline| sleep(deadline - now))) => {}
                 },
-                Step::Commit { pages, size, keeps_lock } => {
+                Step::Commit { base_version, pages, size, keeps_lock } => {
                     database.tenure_changed.notify_waiters();
-                    self.commit(&pages, size, keeps_lock).await;
+                    self.commit(base_version, &pages, size, keeps_lock).await;
                     database.tenure_changed.notify_waiters();
                 }
                 Step::End { needs_unlock } => return needs_unlock,
@@ -64,13 +64,10 @@ impl Committer {
         }
     }
 
-    async fn commit(&self, pages: &Pages, size: u64, keeps_lock: bool) {
+    async fn commit(&self, base_version: u64, pages: &Pages, size: u64, keeps_lock: bool) {
         let database = &self.0;
         let pages = pages.iter().map(|(number, data)| Page { number: *number, data: data.clone() }).collect();
-        let (transaction, base_version) = {
-            let mut state = database.state.lock();
-            (state.next_transaction(), state.tenure.as_ref().map_or(0, |tenure| tenure.base().id))
-        };
+        let transaction = database.state.lock().next_transaction();
 
         let sent_at = uptime();
         let result = database.commit(Write { transaction, base_version, size, part: 0, pages, keeps_lock }).await;

@@ -73,7 +73,7 @@ pub(crate) enum Step {
     /// Wait for a transaction to end, or until this time.
     Wait(Option<Duration>),
     /// Send these pages, and pass the result to [`Tenure::acknowledge`] or [`Tenure::fail`].
-    Commit { pages: Arc<Pages>, size: u64, keeps_lock: bool },
+    Commit { base_version: u64, pages: Arc<Pages>, size: u64, keeps_lock: bool },
     /// The tenure is over.
     End { needs_unlock: bool },
 }
@@ -225,7 +225,8 @@ impl Tenure {
                 self.close();
             }
 
-            let step = Step::Commit { pages: group.pages.clone(), size: group.size, keeps_lock };
+            let step =
+                Step::Commit { base_version: self.base.id, pages: group.pages.clone(), size: group.size, keeps_lock };
             self.in_flight = Some(group);
             if !keeps_lock {
                 self.release();

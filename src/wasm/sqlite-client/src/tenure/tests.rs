@@ -211,8 +211,8 @@ impl Simulation {
 
         match tenure.step(self.now, worker.finished.len() < CLIENTS_PER_WORKER) {
             Step::Wait(deadline) => assert!(deadline.is_none_or(|deadline| deadline > self.now)),
-            Step::Commit { pages, keeps_lock, .. } => {
-                let commit = Message::Commit { base: tenure.base().id, counter: counter_in(&pages), keeps_lock };
+            Step::Commit { base_version, pages, keeps_lock, .. } => {
+                let commit = Message::Commit { base: base_version, counter: counter_in(&pages), keeps_lock };
                 worker.message = Some((commit, self.delay(), self.now));
             }
             Step::End { needs_unlock } => {
