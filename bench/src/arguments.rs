@@ -77,6 +77,16 @@ pub enum Benchmark {
     Keyvalue,
     /// Replicated SQLite and key-value rates, compared with plain SQLite and with Valkey
     State,
+    /// Bytes written for `coracle sql import`, and the time of a scan with `coracle sql`, compared with plain SQLite
+    SqlImport,
+    /// Time and CPU to list a key-value store's keys, at several sizes
+    KeyListing,
+    /// CPU time of a guest's file read, compared with `wasmtime serve`
+    FileReads,
+    /// Outgoing HTTP, uploads, logging and blobs on a small and a large input, compared with `wasmtime serve`
+    Interfaces,
+    /// CPU time for one more Service with its Ingress, beside few and beside many
+    Ingresses,
     /// Time from `coracle up` on an empty data directory to a Ready node
     Start,
     /// Time from killing the leader of three servers to the next acknowledged write
@@ -170,6 +180,12 @@ pub struct Arguments {
     /// Number of idle event streams for `streams`
     #[arg(long, default_value_t = 5000, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
     pub streams: usize,
+    /// Key counts for `key-listing`, in ascending order
+    #[arg(long, default_value = "70000,700000", value_delimiter = ',', value_name = "COUNT,...", value_parser = count(1..=10_000_000), help_heading = "Sizes")]
+    pub keys: Vec<usize>,
+    /// Ingress counts for `ingresses`, in ascending order
+    #[arg(long, default_value = "200,2000", value_delimiter = ',', value_name = "COUNT,...", value_parser = count(1..=50_000), help_heading = "Sizes")]
+    pub ingresses: Vec<usize>,
     /// Number of simulated nodes for `scheduling` and `control-plane`
     #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = count(1..=4000), help_heading = "Sizes")]
     pub nodes: usize,
@@ -194,7 +210,7 @@ pub struct Arguments {
     /// Idle connections in `overload`
     #[arg(long, default_value_t = 10_000, value_name = "COUNT", help_heading = "Sizes")]
     pub overload_connections: usize,
-    /// Duration of each round of load in `api`, `requests`, `static-files`, `streams`, `languages` and `calls`, and of the single reads in `state`
+    /// Duration of each round of load in `api`, `requests`, `file-reads`, `static-files`, `streams`, `languages` and `calls`, and of the single reads in `state`
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=50), help_heading = "Sizes")]
     pub load_seconds: u64,
     /// Period over which `idle`, `idle-site` and `fleet` measure. `density` and `control-plane` use at most 20 s
@@ -253,7 +269,7 @@ pub struct Arguments {
     /// Duration of each phase of load in `state`. Those of the part `api` take twice as long
     #[arg(long, default_value_t = 1000, value_name = "MILLISECONDS", value_parser = clap::value_parser!(u64).range(100..=60_000), help_heading = "State")]
     phase_ms: u64,
-    /// Size of the database in the part `large`. It must fit in the namespace's default quota of 2 GiB
+    /// Size of the database in the part `large`, and in `sql-import`. It must fit in the namespace's default quota of 2 GiB
     #[arg(long, default_value_t = 1024, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=1900), help_heading = "State")]
     pub database_mib: u32,
 
@@ -312,7 +328,7 @@ pub struct Arguments {
     /// Path to `kubectl`, for `density`, `crds` and `soak`
     #[arg(long, default_value = ".tools/bin/kubectl", value_name = "FILE", help_heading = "Binaries")]
     pub kubectl: PathBuf,
-    /// Path to `wasmtime`, for `requests` and `languages`. Defaults to .tools/bin/wasmtime if it exists, and otherwise to the one in $PATH
+    /// Path to `wasmtime`. Defaults to .tools/bin/wasmtime if it exists, and otherwise to the one in $PATH
     #[arg(long, value_name = "FILE", help_heading = "Binaries")]
     wasmtime: Option<PathBuf>,
     /// Path to `workerd`, for `languages`
@@ -330,6 +346,9 @@ pub struct Arguments {
     /// Path to `valkey-server`, for `state`
     #[arg(long, default_value = ".tools/bin/valkey-server", value_name = "FILE", help_heading = "Binaries")]
     pub valkey: PathBuf,
+    /// Path to `postgres`, for `state`. `initdb` must be beside it
+    #[arg(long, default_value = ".tools/bin/postgres", value_name = "FILE", help_heading = "Binaries")]
+    pub postgres: PathBuf,
     /// Path to `etcd`, for `store`
     #[arg(long, default_value = ".tools/bin/etcd", value_name = "FILE", help_heading = "Binaries")]
     pub etcd_binary: PathBuf,

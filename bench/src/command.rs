@@ -87,10 +87,15 @@ pub async fn import(binary: &Path, data_dir: &Path, guest: &Path, image: &str) -
 
 /// Sends SIGTERM and waits, so that a server also stops its container runtime.
 pub async fn terminate(child: &mut Child) -> Result<(), BenchError> {
+    stop(child, Signal::TERM).await
+}
+
+/// Sends `stop_signal`, and waits for the process to exit.
+pub async fn stop(child: &mut Child, stop_signal: Signal) -> Result<(), BenchError> {
     let Some(pid) = child.id() else { return Ok(()) };
-    signal(pid, Signal::TERM)?;
+    signal(pid, stop_signal)?;
     let exited = async { child.wait().await.map(drop).map_err(BenchError::file(format!("process {pid}"))) };
-    with_deadline(&format!("process {pid} to exit after SIGTERM"), exited).await
+    with_deadline(&format!("process {pid} to exit after {stop_signal:?}"), exited).await
 }
 
 pub fn signal(pid: u32, signal: Signal) -> Result<(), BenchError> {

@@ -6,6 +6,8 @@ use crate::error::BenchError;
 
 /// The longest that one step may take. A step that grows with the benchmark's size gets this long between two signs of progress.
 pub const DEADLINE: Duration = Duration::from_secs(60);
+/// The longest that a step may take whose duration is the result.
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Ends an attempt that hangs, such as a request on a connection that predates a power cut.
 const POLL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,8 +7,8 @@ use std::{
 };
 
 use futures::{TryStreamExt, stream::FuturesUnordered};
-use http_body_util::{BodyExt, Empty};
-use hyper::{Request, body::Bytes, client::conn::http1};
+use http_body_util::{BodyExt, Full};
+use hyper::{Method, Request, body::Bytes, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
@@ -42,7 +42,7 @@ impl Response {
     }
 }
 
-type Connection = http1::SendRequest<Empty<Bytes>>;
+type Connection = http1::SendRequest<Full<Bytes>>;
 
 async fn connect(address: SocketAddr) -> io::Result<Connection> {
     let stream = TcpStream::connect(address).await?;
@@ -54,8 +54,10 @@ async fn connect(address: SocketAddr) -> io::Result<Connection> {
     Ok(sender)
 }
 
-async fn send(connection: &mut Connection, host: &str, path: &str) -> io::Result<Response> {
-    let request = Request::get(path).header("host", host).body(Empty::new());
+/// Sends a POST if there is a body, and otherwise a GET.
+async fn send(connection: &mut Connection, host: &str, path: &str, body: Bytes) -> io::Result<Response> {
+    let method = if body.is_empty() { Method::GET } else { Method::POST };
+    let request = Request::builder().method(method).uri(path).header("host", host).body(Full::new(body));
     connection.ready().await.map_err(io::Error::other)?;
     let response = connection.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
     let status = response.status().as_u16();
@@ -69,7 +71,21 @@ pub async fn get(address: SocketAddr, path: &str) -> io::Result<Response> {
 
 /// Like [`get`], with `host` in the Host header.
 pub async fn get_from_host(address: SocketAddr, host: &str, path: &str) -> io::Result<Response> {
-    send(&mut connect(address).await?, host, path).await
+    send(&mut connect(address).await?, host, path, Bytes::new()).await
+}
+
+/// Sends a request `count` times on one connection, and returns the last response's body. Any status but 200 is an error.
+pub async fn repeat(address: SocketAddr, path: &str, body: &Bytes, count: usize) -> Result<Bytes, BenchError> {
+    let host = address.to_string();
+    let requests = async {
+        let mut connection = connect(address).await?;
+        let mut last = Bytes::new();
+        for _ in 0..count {
+            last = send(&mut connection, &host, path, body.clone()).await?.into_ok_body()?;
+        }
+        Ok(last)
+    };
+    requests.await.map_err(BenchError::file(format!("{address}{path}")))
 }
 
 /// Sends one GET, and fails unless the response is a 200 whose body contains `text`.
@@ -117,7 +133,7 @@ pub async fn run(
         let mut requests = 0_u32;
         while started.elapsed() < duration {
             let path = next_path();
-            let body = send(&mut connection, &host, &path).await.and_then(Response::into_ok_body);
+            let body = send(&mut connection, &host, &path, Bytes::new()).await.and_then(Response::into_ok_body);
             body.map_err(|error| BenchError::Other(format!("failed to get {address}{path}: {error}")))?;
             requests += 1;
         }

@@ -51,6 +51,9 @@ mod fleet;
 mod healing;
 mod idle;
 mod idle_site;
+mod ingresses;
+mod interfaces;
+mod key_listing;
 mod keyvalue;
 mod languages;
 mod load;
@@ -68,6 +71,7 @@ mod requests;
 mod scale_from_zero;
 mod size;
 mod soak;
+mod sql_import;
 mod start;
 mod state;
 mod static_files;
@@ -172,6 +176,13 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::Components => components::measure(arguments, report),
         Benchmark::Languages => languages::measure(arguments, report),
         Benchmark::State => state::measure(arguments, report),
+        Benchmark::SqlImport => with_new_cluster(arguments, async |c| sql_import::measure(arguments, c, report).await),
+        Benchmark::KeyListing => key_listing::measure(arguments, report),
+        Benchmark::FileReads => {
+            with_new_cluster(arguments, async |c| interfaces::file_reads::measure(arguments, c, report).await)
+        }
+        Benchmark::Interfaces => with_new_cluster(arguments, async |c| interfaces::measure(arguments, c, report).await),
+        Benchmark::Ingresses => ingresses::measure(arguments, report),
         Benchmark::Scheduling => control_plane::scheduling::measure(arguments, report),
         Benchmark::ControlPlane => control_plane::measure(arguments, report),
         Benchmark::Crds => crds::measure(arguments, report),

@@ -6,7 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{Arguments, deadline::DEADLINE, report::progress};
+use crate::{
+    Arguments,
+    deadline::{DEADLINE, STEP_TIMEOUT, with_timeout},
+    error::BenchError,
+    report::{Report, progress},
+};
 
 /// `USER_HZ`, the unit of CPU time in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -44,6 +49,21 @@ pub struct Usage {
     pub written: f64,
     pub descriptors: f64,
     pub processes: usize,
+}
+
+/// The cost of one step, in seconds.
+#[derive(Debug, Clone, Copy)]
+pub struct Cost {
+    pub time: f64,
+    /// Includes the background work that the step caused.
+    pub cpu: f64,
+}
+
+impl Cost {
+    pub fn record(&self, report: &mut Report, what: &str) {
+        report.record(format!("{what}: time"), "s", self.time);
+        report.record(format!("{what}: CPU"), "s", self.cpu);
+    }
 }
 
 /// The cumulative context switches of each thread, by its ID.
@@ -160,6 +180,21 @@ impl Processes {
                 return progress(&format!("the cluster is still busy after {} s; continuing", DEADLINE.as_secs()));
             }
         }
+    }
+
+    /// Runs `step`, and waits for the background work that it caused. The processes should be idle beforehand.
+    pub async fn cost_of<T>(
+        &self,
+        what: &str,
+        step: impl Future<Output = Result<T, BenchError>>,
+    ) -> Result<(T, Cost), BenchError> {
+        let cpu_before = self.cpu();
+        let started = Instant::now();
+        let output = with_timeout(STEP_TIMEOUT, what, step).await?;
+        let time = started.elapsed().as_secs_f64();
+
+        self.until_idle().await;
+        Ok((output, Cost { time, cpu: self.cpu() - cpu_before }))
     }
 
     /// Returns the usage `--settle-seconds` after background work has ended.

@@ -15,7 +15,7 @@ use crate::{
     cluster::{Cluster, Workload, core_path},
     error::{BenchError, try_all},
     load,
-    peers::{self, Link},
+    peers::{self, Link, Placement, WasmtimeOptions},
     probe,
     report::{Better, Report, progress},
     testbed::{with_any_cluster, with_new_cluster},
@@ -46,7 +46,7 @@ async fn compare_with_wasmtime(
     let dir = arguments.temp_dir()?;
     let is_new = cluster.installation.is_some();
     let environment = if is_new { probe::environment(arguments, cluster, false).await? } else { Vec::new() };
-    let link = if is_new && arguments.has_kernel_datapath() { Some(Link::new().await?) } else { None };
+    let link = if is_new { Link::if_kernel_datapath(arguments).await? } else { None };
     report.record("requests: variables given to wasmtime", "", environment.len() as f64);
 
     for (number, (setting, reuse)) in REUSE_SETTINGS.into_iter().enumerate() {
@@ -68,8 +68,9 @@ async fn compare_with_wasmtime(
         // Until the Pod is Ready, a connection might be held and relayed by the node.
         cluster.ready(&app, 1).await?;
         load::until_ok(address, "/").await?;
-        let peer =
-            peers::wasmtime_serve(arguments, dir.path(), &arguments.guest, reuse, &environment, link.as_ref()).await?;
+        let options = WasmtimeOptions { reuse, environment: &environment, mount: None };
+        let placement = Placement::new(link.as_ref())?;
+        let peer = peers::wasmtime_serve(arguments, dir.path(), &arguments.guest, options, placement).await?;
 
         let targets = [(address, &cluster.processes), (peer.address, &peer.processes)]
             .map(|(address, processes)| Target::new(format!("http://{address}/"), processes));
@@ -79,6 +80,8 @@ async fn compare_with_wasmtime(
         results[0].record(report, &name("Coracle"));
         results[1].record(report, &name(&peer.title));
         report.record_ratio(name("Coracle / wasmtime"), Better::Higher, results[0].per_second / results[1].per_second);
+        let p99_ratio = results[0].p99.div_duration_f64(results[1].p99);
+        report.record_ratio(name("Coracle / wasmtime: p99 latency"), Better::Lower, p99_ratio);
     }
     Ok(())
 }

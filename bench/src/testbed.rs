@@ -24,6 +24,8 @@ use crate::{
 pub const NODE_IP: Ipv4Addr = Ipv4Addr::new(192, 168, 10, 1);
 const API_PORT: u16 = 6443;
 const OUTSIDE_IP: Ipv4Addr = Ipv4Addr::new(192, 168, 10, 100);
+/// On the userspace datapath, a Pod reaches the host's loopback interface only in 127.64.0.0/10. The testbed's CIDRs exclude this IP.
+const PEER_LOOPBACK_IP: Ipv4Addr = Ipv4Addr::new(127, 99, 0, 1);
 
 /// The subcommand that runs a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,6 +123,15 @@ pub async fn address_facing(cluster: &Cluster) -> Result<SocketAddr, BenchError>
     let node = cluster.node_ip().await?;
     let socket = UdpSocket::bind("0.0.0.0:0").map_err(BenchError::file("a socket"))?;
     socket.connect((node, 1)).and_then(|()| socket.local_addr()).map_err(BenchError::file("a socket"))
+}
+
+/// Returns a free local address that Pods can reach.
+pub async fn address_for_pods(cluster: &Cluster) -> Result<SocketAddr, BenchError> {
+    let mut address = address_facing(cluster).await?;
+    if address.ip().is_loopback() {
+        address.set_ip(PEER_LOOPBACK_IP.into());
+    }
+    Ok(address)
 }
 
 impl Testbed<'_> {

@@ -1,4 +1,5 @@
-//! The memory of a framework's app and of its peer as their load ends, and their first request after a long pause.
+//! The memory of a framework's app and of its peer as their load ends, and their first request after a long pause. The
+//! second request shows the time of a warm one.
 //!
 //! Coracle's memory is that of the whole cluster, including its control plane.
 //!
@@ -44,9 +45,11 @@ pub async fn measure(language: Language, servers: &[Server<'_>], report: &mut Re
     for server in servers {
         report.record(name(server, "anonymous memory when idle"), "MB", memory(server));
 
-        let started = Instant::now();
-        load::expect_ok(server.address, "/", GREETING).await?;
-        report.record(name(server, "first request after a pause"), "ms", started.elapsed().as_secs_f64() * 1e3);
+        for what in ["first request after a pause", "second request after a pause"] {
+            let started = Instant::now();
+            load::expect_ok(server.address, "/", GREETING).await?;
+            report.record(name(server, what), "ms", started.elapsed().as_secs_f64() * 1e3);
+        }
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Request rates of an app and its peer, in alternating rounds.
 //!
-//! The app is reached at its URL, a node port. The peer runs the same source on loopback.
+//! The app is reached at its URL, a node port. The peer runs the same source. With the kernel datapath, both are behind a veth pair
+//! and DNAT; see [`Link`].
 
 use std::{fs, net::SocketAddr};
 
@@ -15,9 +16,8 @@ use crate::{
     Arguments, command,
     error::BenchError,
     load,
-    peers::{self, HttpServer},
+    peers::{self, HttpServer, Link, Placement, WasmtimeOptions},
     report::{Better, Report, progress},
-    testbed::free_address,
     wrk::{self, Target},
 };
 
@@ -33,7 +33,8 @@ pub async fn measure(setup: &Setup<'_>, address: SocketAddr, report: &mut Report
     let language = project.language;
     progress(&format!("languages: requests to {language}"));
 
-    let peer = start_peer(arguments, project).await?;
+    let link = Link::if_kernel_datapath(arguments).await?;
+    let peer = start_peer(arguments, project, Placement::new(link.as_ref())?).await?;
     let mut targets = vec![Target::new(format!("http://{address}/"), &cluster.processes)];
     if language == Language::Guestbook {
         let script = project.scratch_dir().join("load.lua");
@@ -67,18 +68,23 @@ pub async fn measure(setup: &Setup<'_>, address: SocketAddr, report: &mut Report
     Ok(())
 }
 
-async fn start_peer(arguments: &Arguments, project: &Project) -> Result<Option<HttpServer>, BenchError> {
+async fn start_peer(
+    arguments: &Arguments,
+    project: &Project,
+    placement: Placement<'_>,
+) -> Result<Option<HttpServer>, BenchError> {
     let dir = project.scratch_dir();
     let peer = match project.language {
         Language::Rust => {
             let component = project.dir().join(RUST_COMPONENT);
-            peers::wasmtime_serve(arguments, dir, &component, Some(REQUESTS_PER_INSTANCE), &[], None).await?
+            let options = WasmtimeOptions { reuse: Some(REQUESTS_PER_INSTANCE), ..WasmtimeOptions::default() };
+            peers::wasmtime_serve(arguments, dir, &component, options, placement).await?
         }
-        Language::Javascript => peers::workerd(arguments, dir, &project.source()).await?,
-        Language::Python => peers::gunicorn(arguments, dir, &project.dir()).await?,
-        Language::ReactRouter => peers::workerd(arguments, dir, &project.dir().join("worker.js")).await?,
-        Language::Fastapi => peers::uvicorn(arguments, dir, &project.dir()).await?,
-        Language::Go => native_go(arguments, project).await?,
+        Language::Javascript => peers::workerd(arguments, dir, &project.source(), placement).await?,
+        Language::Python => peers::gunicorn(arguments, dir, &project.dir(), placement).await?,
+        Language::ReactRouter => peers::workerd(arguments, dir, &project.dir().join("worker.js"), placement).await?,
+        Language::Fastapi => peers::uvicorn(arguments, dir, &project.dir(), placement).await?,
+        Language::Go => native_go(arguments, project, placement).await?,
         // `wasmtime serve` lacks the Spin interfaces that it imports.
         Language::Guestbook => return Ok(None),
         // The server is the one that the peer would run.
@@ -88,15 +94,19 @@ async fn start_peer(arguments: &Arguments, project: &Project) -> Result<Option<H
 }
 
 /// Builds the unchanged template for the host, and runs it.
-async fn native_go(arguments: &Arguments, project: &Project) -> Result<HttpServer, BenchError> {
+async fn native_go(
+    arguments: &Arguments,
+    project: &Project,
+    placement: Placement<'_>,
+) -> Result<HttpServer, BenchError> {
     let binary = project.scratch_dir().join("native");
     let binary = std::path::absolute(&binary).map_err(BenchError::file(&binary))?;
     let mut build = with_go(Command::new("go"))?;
     build.args(["build", "-o"]).arg(&binary).current_dir(project.dir()).env("CGO_ENABLED", "0");
     command::output_within(BUILD_TIMEOUT, &mut build).await?;
 
-    let address = free_address()?;
-    let mut server = Command::new(binary);
+    let address = placement.address;
+    let mut server = placement.command(binary);
     server.env("PORT", address.port().to_string());
     let name = "native Go";
     HttpServer::start(arguments, project.scratch_dir(), name, name.to_owned(), address, &mut server).await

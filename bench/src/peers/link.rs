@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use nemesis::machines::namespaces::Network;
 
-use crate::{error::BenchError, testbed::shell};
+use crate::{Arguments, error::BenchError, testbed::shell};
 
 const GATEWAY_IP: Ipv4Addr = Ipv4Addr::new(10, 1, 1, 1);
 
@@ -19,8 +19,13 @@ impl Link {
     /// The IP that clients on the node connect to.
     pub const SERVICE_IP: Ipv4Addr = Ipv4Addr::new(10, 2, 0, 1);
 
+    /// Returns `None` on the userspace datapath, where Pods and peers are on loopback.
+    pub async fn if_kernel_datapath(arguments: &Arguments) -> Result<Option<Self>, BenchError> {
+        if arguments.has_kernel_datapath() { Self::new().await.map(Some) } else { Ok(None) }
+    }
+
     /// Connects a new namespace to the calling thread's, which must be a testbed's. The node's nftables chains apply to the link.
-    pub async fn new() -> Result<Self, BenchError> {
+    async fn new() -> Result<Self, BenchError> {
         let node = Network::own().map_err(BenchError::file("the node's network namespace"))?;
         let network = Network::new().map_err(BenchError::file("a new network namespace"))?;
 

@@ -5,6 +5,7 @@ mod kubernetes;
 mod kubernetes_node;
 mod link;
 pub mod nginx;
+mod postgres;
 mod valkey;
 
 use std::{path::Path, process::Stdio, time::Duration};
@@ -12,10 +13,11 @@ use std::{path::Path, process::Stdio, time::Duration};
 use tokio::process::{Child, Command};
 
 pub use self::{
-    http::{HttpServer, gunicorn, uvicorn, wasmtime_serve, workerd},
+    http::{HttpServer, Placement, WasmtimeOptions, gunicorn, uvicorn, wasmtime_serve, workerd},
     kubernetes::Kubernetes,
     kubernetes_node::with_kubernetes_node,
     link::Link,
+    postgres::Postgres,
     valkey::Valkey,
 };
 use crate::{

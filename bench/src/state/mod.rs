@@ -7,17 +7,17 @@
 //! Each count in `--servers` gets a new cluster: one `coracle up`, which the further servers join. They share the host's CPUs and
 //! disk, and have no network latency between them. The baseline is never replicated.
 //!
-//! [`rates`], [`api`] and [`large`] describe the parts, and [`target`] how their results are verified.
+//! [`rates`], [`postgres`], [`api`] and [`large`] describe the parts, and [`target`] how their results are verified.
 
 mod api;
 mod large;
 mod plain_sqlite;
+mod postgres;
 mod rates;
 mod target;
 
 use std::{
     fs,
-    net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
 };
 
@@ -33,22 +33,22 @@ use crate::{
     error::{BenchError, try_all},
     peers::Valkey,
     report::{Report, progress},
-    testbed::{address_facing, with_testbed},
+    testbed::{address_for_pods, with_testbed},
 };
 
-const IMAGE: &str = "coracle.local/probe-state:v1";
+pub const IMAGE: &str = "coracle.local/probe-state:v1";
 /// The size of the database in all parts but `large`. It fits in the node's page cache.
 const SMALL_MIB: u32 = 4;
 /// The value of `PRAGMA synchronous` for `FULL`.
 const SYNCHRONOUS_FULL: &str = "2";
-/// On the userspace datapath, a Pod reaches the host's loopback interface only in 127.64.0.0/10. The testbed's CIDRs exclude this IP.
-const VALKEY_LOOPBACK_IP: Ipv4Addr = Ipv4Addr::new(127, 99, 0, 1);
 
 /// A part of `state`. The variant names are the command-line values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Part {
     /// Point reads and commits per second, compared with plain SQLite, and the CPU time of a request with one read
     Sqlite,
+    /// Commits per second, compared with the same guest on PostgreSQL with a synchronous standby
+    Postgres,
     /// Key-value writes and reads per second, compared with Valkey
     Keyvalue,
     /// API latency with and without guest writes
@@ -110,7 +110,7 @@ impl<'a> Setup<'a> {
         volume: &Path,
     ) -> Result<Self, BenchError> {
         cluster.import(&arguments.guest_named("probe-state"), IMAGE).await?;
-        let valkey = Valkey::start(arguments, valkey_address(cluster).await?).await?;
+        let valkey = Valkey::start(arguments, address_for_pods(cluster).await?).await?;
         let volume = fs::canonicalize(volume).map_err(BenchError::file(volume))?;
 
         // A scan of the large database can exceed the default timeout.
@@ -137,6 +137,7 @@ impl<'a> Setup<'a> {
             self.cluster.processes.until_idle().await;
             match part {
                 Part::Sqlite => rates::measure_sqlite(self, report).await?,
+                Part::Postgres => postgres::measure(self, report).await?,
                 Part::Keyvalue => rates::measure_keyvalue(self, report).await?,
                 Part::Api => api::measure(self, report).await?,
                 Part::Large => large::measure(self, report).await?,
@@ -149,15 +150,6 @@ impl<'a> Setup<'a> {
         }
         Ok(())
     }
-}
-
-/// Returns a free local address that Pods can reach.
-async fn valkey_address(cluster: &Cluster) -> Result<SocketAddr, BenchError> {
-    let mut address = address_facing(cluster).await?;
-    if address.ip().is_loopback() {
-        address.set_ip(VALKEY_LOOPBACK_IP.into());
-    }
-    Ok(address)
 }
 
 /// Waits until all `servers` are voters of the guest store, and returns whether the first one is its leader.

@@ -162,7 +162,7 @@ fn record<const SIDES: usize>(report: &mut Report, what: &str, names: [&str; SID
 }
 
 /// Measures `operation` sequentially and concurrently.
-async fn compare<const SIDES: usize>(
+pub async fn compare<const SIDES: usize>(
     setup: &Setup<'_>,
     report: &mut Report,
     what: &str,

@@ -39,6 +39,15 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
                 Ok(bytes) => (200, bytes),
                 Err(error) => (404, error.to_string().into_bytes()),
             },
+            // Repeats a read, and returns the last result.
+            "cat-times" => {
+                let (times, path) = rest.split_once('/').unwrap_or_default();
+                let mut reads = (0..times.parse().unwrap_or(1)).map(|_| fs::read(format!("/{path}")));
+                match reads.try_fold(Vec::new(), |_, read| read) {
+                    Ok(bytes) => (200, bytes),
+                    Err(error) => (404, error.to_string().into_bytes()),
+                }
+            }
             "line" => match fs::File::open(format!("/{rest}"))
                 .and_then(|file| BufReader::new(file).lines().next().transpose())
             {
@@ -47,6 +56,14 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
             },
             "log" => {
                 println!("{rest}");
+                (200, b"logged\n".to_vec())
+            }
+            "log-times" => {
+                let (times, bytes) = rest.split_once('/').unwrap_or_default();
+                let line = "x".repeat(bytes.parse().unwrap_or(0));
+                for _ in 0..times.parse().unwrap_or(1) {
+                    println!("{line}");
+                }
                 (200, b"logged\n".to_vec())
             }
             "sleep" => {
@@ -104,6 +121,7 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
             }
             "bytes" => (200, vec![b'x'; rest.parse().unwrap_or(0)]),
             "echo" => (200, request.consume().map(read).unwrap_or_default()),
+            "length" => (200, request.consume().map(read).unwrap_or_default().len().to_string().into_bytes()),
             "count" => (200, format!("{}\n", count()).into_bytes()),
             "resolve" => match (rest, 80).to_socket_addrs() {
                 Ok(found) => (200, found.map(|address| format!("{}\n", address.ip())).collect::<String>().into_bytes()),

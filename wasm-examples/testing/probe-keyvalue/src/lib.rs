@@ -58,6 +58,10 @@ fn run(segments: &[&str]) -> Result<String, Box<dyn Error>> {
             let entries: Vec<_> = numbered(count)?.into_iter().map(|key| (key, value.into())).collect();
             batch::set_many(&bucket, &entries)?;
         }
+        ["set-range", first, end] => {
+            let entry = |number: u32| (format!("key-{number}"), b"value".to_vec());
+            batch::set_many(&bucket, &Vec::from_iter((first.parse()?..end.parse()?).map(entry)))?;
+        }
         ["get-many", count] => {
             lines.extend(batch::get_many(&bucket, &numbered(count)?)?.into_iter().map(|(_, value)| text(value)));
         }

@@ -1,13 +1,19 @@
-//! The HTTP component of `bench state`. The request path selects an operation on SQLite or the key-value store; see `run`.
+//! The HTTP component of `bench state`. The request path selects an operation on SQLite, PostgreSQL, the key-value
+//! store or the blobstore; see `run`.
 //!
 //! Every stored value is derived from a number, so reads check what they return. An error or a wrong value becomes a 500.
 
+mod blobs;
 mod keyvalue;
+mod postgres;
 mod sqlite;
 
-use std::{error::Error, io::Write};
+use std::{error::Error, io::Write, num::NonZeroU32};
 
-use wasip2::http::types::{Fields, IncomingRequest, OutgoingBody, OutgoingResponse, ResponseOutparam};
+use wasip2::{
+    http::types::{Fields, IncomingRequest, OutgoingBody, OutgoingResponse, ResponseOutparam},
+    random::insecure::get_insecure_random_u64,
+};
 
 use self::sqlite::Table;
 
@@ -24,6 +30,9 @@ wit_bindgen::generate!({
 });
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+/// The size of a row's payload. Four rows fill a page of 4 KiB.
+const PAYLOAD_BYTES: usize = 1000;
 
 struct Probe;
 
@@ -49,6 +58,10 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
 fn run(segments: &[&str]) -> Result<String> {
     match *segments {
         [] => {}
+        ["create", "postgres"] => postgres::create()?,
+        ["load", "postgres", first, count] => postgres::load(first.parse()?, count.parse()?)?,
+        ["update", "postgres", rows, count] => postgres::update(rows.parse()?, count.parse()?)?,
+        ["totals", "postgres"] => return postgres::totals(),
         ["create", database] => Table::open(database)?.create()?,
         ["add-tables", database, count] => Table::open(database)?.add_tables(count.parse()?)?,
         ["load", database, first, count] => Table::open(database)?.load(first.parse()?, count.parse()?)?,
@@ -63,9 +76,15 @@ fn run(segments: &[&str]) -> Result<String> {
         ["set-many", first, count] => keyvalue::set_many(first.parse()?, count.parse()?)?,
         ["get-each", first, count] => keyvalue::get_each(first.parse()?, count.parse()?)?,
         ["check-sets", total] => keyvalue::check(total.parse()?)?,
+        ["put-blobs", count, bytes] => blobs::put(count.parse()?, bytes.parse()?)?,
+        ["get-blobs", count, bytes] => blobs::get(count.parse()?, bytes.parse()?)?,
         _ => return Err("unknown path".into()),
     }
     Ok(String::new())
+}
+
+fn random_id(rows: NonZeroU32) -> u32 {
+    get_insecure_random_u64() as u32 % rows
 }
 
 /// Returns `len` bytes of SplitMix64 output. They are incompressible, so that a backend's compression does not affect the results.

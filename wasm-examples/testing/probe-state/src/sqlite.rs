@@ -2,16 +2,12 @@
 
 use std::num::NonZeroU32;
 
-use wasip2::random::insecure::get_insecure_random_u64;
-
 use crate::{
-    Result,
+    PAYLOAD_BYTES, Result,
     fermyon::spin2_0_0::sqlite::{Connection, Value},
-    payload,
+    payload, random_id,
 };
 
-/// Four rows fill a page of 4 KiB.
-const PAYLOAD_BYTES: usize = 1000;
 const ROWS_PER_STATEMENT: usize = 256;
 
 /// A connection to the database that holds the table.
@@ -120,10 +116,6 @@ impl Table {
     fn query(&self, sql: &str, parameters: &[Value]) -> Result<Vec<Value>> {
         Ok(self.0.execute(sql, parameters)?.rows.into_iter().flat_map(|row| row.values).collect())
     }
-}
-
-fn random_id(rows: NonZeroU32) -> u32 {
-    get_insecure_random_u64() as u32 % rows
 }
 
 fn format_values(values: &[Value]) -> String {
