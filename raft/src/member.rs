@@ -15,7 +15,7 @@ use crate::{
 
 /// The feature level of this build. It increases with every command or peer request that older versions do not support.
 /// Versions may be mixed during an upgrade; a new feature is used once all members support it. Release 0.2.0 has level 4.
-pub const LEVEL: u32 = 4;
+pub const LEVEL: u32 = 5;
 
 /// A server's metadata, as stored in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,6 +8,9 @@ use storage::Store;
 use super::endpoint::{self, Failure, Route};
 use crate::GuestStore;
 
+/// The [`raft::LEVEL`] from which a new leader honours the exclusive read leases of its predecessor.
+const EXCLUSIVE_LEASE_LEVEL: u32 = 5;
+
 impl endpoint::Request for Request {
     const PATH: &'static str = sqlite_proto::PATH;
     const MESSAGE_BYTES_MAX: usize = sqlite_proto::MESSAGE_BYTES_MAX;
@@ -21,7 +24,7 @@ impl endpoint::Request for Request {
         &mut self.namespace_uid
     }
 
-    async fn execute(self, route: Route<'_>) -> Result<Reply, Failure> {
+    async fn execute(mut self, route: Route<'_>) -> Result<Reply, Failure> {
         let guest_store = &route.endpoint.guest_store;
         if !guest_store.exists()?
             && let Some(reply) = request_guest_store(&route, &self).await?
@@ -34,6 +37,13 @@ impl endpoint::Request for Request {
             && let Some(reply) = route.forward(&services.store, &self).await?
         {
             return Ok(reply);
+        }
+
+        if let Some(Call::Sync(begin)) = &mut self.call
+            && begin.wants_exclusive_lease
+        {
+            let members = route.endpoint.cluster_store.members();
+            begin.wants_exclusive_lease = members.iter().all(|member| member.server.level >= EXCLUSIVE_LEASE_LEVEL);
         }
         Ok(services.sqlite.execute(self).await)
     }
