@@ -22,6 +22,7 @@ use tokio::{
 use crate::{
     Member, RaftStore,
     coalesce::Coalescer,
+    leader_lease::{LeaderLease, LeaseTimer},
     network::{CallError, Channel, Response, kind},
     proposals::Proposal,
     types::LeaderId,
@@ -147,12 +148,32 @@ impl RaftStore {
         self.at_leader(|| self.read_index(), request).await
     }
 
-    /// Returns the read index if this member is the leader. Concurrent calls are coalesced.
+    /// Returns the read index if this member is the leader, or still has its lease.
     async fn read_index(&self) -> Result<u64, Response> {
+        match self.leased_read_index() {
+            Some(index) => Ok(index),
+            None => self.confirmed_read_index().await,
+        }
+    }
+
+    fn leased_read_index(&self) -> Option<u64> {
+        let lease = self.reads.lease.as_ref()?;
+        let last = self.local.log_end.last()?;
+        // A successor could already have committed an entry that is pending here, and have served it to a reader.
+        (last <= self.progress().committed && lease.is_valid()).then_some(last)
+    }
+
+    /// Returns the read index once a quorum has confirmed that this member is the leader. Concurrent calls are coalesced.
+    async fn confirmed_read_index(&self) -> Result<u64, Response> {
         let store = self.clone();
         let query = move || {
             let store = store.clone();
-            async move { store.confirm_read_index().await }
+            async move {
+                match &store.reads.lease {
+                    Some(lease) => lease.renew(store.confirm_read_index()).await,
+                    None => store.confirm_read_index().await,
+                }
+            }
         };
         self.reads
             .confirmations
@@ -161,7 +182,6 @@ impl RaftStore {
             .unwrap_or_else(|| Err(Response::Unavailable(shutting_down().to_string())))
     }
 
-    /// Confirms leadership with a quorum every time. Lease-based reads are never used.
     async fn confirm_read_index(&self) -> Result<u64, Response> {
         #[cfg(test)]
         if crate::simulation::flawed(crate::simulation::Flaw::UncheckedRead) && self.is_leader() {
@@ -179,12 +199,12 @@ impl RaftStore {
         }
     }
 
-    /// Like [`RaftStore::read_barrier`], but fails unless this member is the leader.
+    /// Like [`RaftStore::read_barrier`], but fails unless a quorum confirms that this member is the leader.
     pub(crate) async fn leader_read_barrier(&self) -> Result<(), Response> {
         if self.is_sole_voter() {
             return Ok(());
         }
-        let index = self.read_index().await?;
+        let index = self.confirmed_read_index().await?;
         self.wait_applied(index).await.map_err(|error| Response::Unavailable(error.to_string()))
     }
 
@@ -340,12 +360,19 @@ impl RaftStore {
 }
 
 /// Coalescers for read index requests.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct ReadIndexQueues {
     /// Local reads, which query the current leader.
     local: Arc<Coalescer<Result<u64, StoreError>>>,
     /// Quorum confirmations, while this member is the leader.
     confirmations: Arc<Coalescer<Result<u64, Response>>>,
+    lease: Option<Arc<LeaseTimer>>,
+}
+
+impl ReadIndexQueues {
+    pub(crate) fn new(lease: Option<LeaderLease>) -> Self {
+        Self { local: Arc::default(), confirmations: Arc::default(), lease: lease.map(LeaseTimer::new).map(Arc::new) }
+    }
 }
 
 fn shutting_down() -> StoreError {

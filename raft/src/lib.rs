@@ -5,6 +5,7 @@
 //! ```text
 //!  RaftStore            implements storage::Store: writes are proposed, reads and watches use the local keyspace
 //!     ├─ forward        forwards writes to the leader, and gets the read index from it before a read
+//!     ├─ leader_lease   optionally saves the leader's round trip to a quorum for that read index
 //!     ├─ proposals      group commit
 //!     ├─ membership     membership changes; rejects those that would lose the quorum
 //!     ├─ leader         publishes the leader and this member's leadership; `fence` ties writes to one term
@@ -32,10 +33,10 @@
 //! proposing member has applied it. The applied state is not synced, because it can be rebuilt from the log. The `lazy`
 //! module describes the one exception to these rules.
 //!
-//! Every member serves all requests. It serves watches from its own keyspace, serves reads after a read index check
-//! (never a leader lease), and forwards writes to the leader. A write whose response is lost is reported as having an
-//! unknown outcome and is never retried. A failed leader is replaced within a second plus five syncs. A partitioned or
-//! paused leader acknowledges no writes and serves no reads. Nothing depends on the wall clock.
+//! Every member serves all requests. It serves watches from its own keyspace, serves reads after a read index check,
+//! and forwards writes to the leader. A write whose response is lost is reported as having an unknown outcome and is
+//! never retried. A failed leader is replaced within a second plus five syncs. A partitioned or paused leader
+//! acknowledges no writes and serves no stale reads. Nothing depends on the wall clock.
 //!
 //! A single member runs no Raft timers: it becomes the leader immediately and sends no heartbeats. An idle store writes
 //! nothing.
@@ -53,6 +54,7 @@ mod guard;
 pub mod json_lines;
 mod lazy;
 mod leader;
+mod leader_lease;
 mod leader_tasks;
 mod lease;
 mod log;
@@ -79,6 +81,7 @@ mod tests;
 pub use self::{
     guard::{DeletionFilter, GuardOptions},
     lazy::LazyPrefixes,
+    leader_lease::LeaderLease,
     member::{LEVEL, Member, Server, stored_identity},
     network::{Connect, NoPeers, PeerError, PeerStream, RejectReason},
     progress::Progress,

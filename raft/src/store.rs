@@ -26,6 +26,7 @@ use crate::{
     guard,
     lazy::{self, LazyPrefixes, LazyWrites},
     leader::{self, Leadership},
+    leader_lease::LeaderLease,
     leader_tasks,
     lease::{LeaseCall, LeaseOp},
     log::{LOG, LogStore},
@@ -68,6 +69,8 @@ pub struct Limits {
     /// The keys whose puts a cluster with one voter acknowledges before they are on disk. A crash may lose the latest of
     /// them, but never reuses their revisions.
     pub lazy_prefixes: LazyPrefixes,
+    /// Without one, every linearizable read contacts a quorum.
+    pub leader_lease: Option<LeaderLease>,
 }
 
 impl Limits {
@@ -82,6 +85,7 @@ impl Limits {
         revisions: 250_000,
         history_holds: None,
         lazy_prefixes: &[],
+        leader_lease: None,
     };
 }
 
@@ -259,7 +263,7 @@ impl RaftStore {
             changing,
             lease_calls,
             proposals,
-            reads: ReadIndexQueues::default(),
+            reads: ReadIndexQueues::new(limits.leader_lease),
             history_holds: limits.history_holds,
             tasks,
             open,

@@ -161,7 +161,7 @@ impl LogEnd {
         self.0.fetch_max(last.map_or(0, |last| last + 1), Ordering::AcqRel);
     }
 
-    fn last(&self) -> Option<u64> {
+    pub(crate) fn last(&self) -> Option<u64> {
         self.0.load(Ordering::Acquire).checked_sub(1)
     }
 }

@@ -23,6 +23,7 @@ pub(super) const LIMITS: Limits = Limits {
     revisions: u64::MAX,
     history_holds: None,
     lazy_prefixes: &[("lazy/", Duration::from_millis(LAZY_DELAY_MS))],
+    leader_lease: None,
 };
 /// The timeout of every wait, in milliseconds.
 const TIMEOUT_MS: u64 = 30_000;

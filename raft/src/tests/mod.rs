@@ -9,6 +9,7 @@ mod guard;
 mod handshake;
 mod histories;
 mod identity;
+mod leader_lease;
 mod leases;
 mod log;
 mod memory;

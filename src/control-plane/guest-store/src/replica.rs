@@ -30,6 +30,8 @@ const LIMITS: raft::Limits = raft::Limits {
     history_holds: Some(sqlite_store::JOURNALS),
     retained_entries: 100_000,
     retained_bytes: 128 << 20,
+    // A new leader waits out the read leases of its predecessor before it changes a guest's data.
+    leader_lease: Some(raft::LeaderLease { duration: read_lease::DURATION, clock: read_lease::uptime }),
     ..raft::Limits::DEFAULT
 };
 
