@@ -38,6 +38,9 @@ const BLOCK_BYTES: usize = 16 << 10;
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
 /// Total size of all memtables.
 const ALL_WRITE_BUFFERS_BYTES: usize = 12 << 20;
+/// The size of an SST file and of the first level, which equals that of level 0 when it is compacted. The files of level 0
+/// usually overlap the whole first level, so with RocksDB's default of 256 MiB each byte would be rewritten many times.
+const FIRST_LEVEL_BYTES: u64 = 4 * WRITE_BUFFER_BYTES as u64;
 /// WAL size at which memtables are flushed. This bounds the replay at startup.
 const WAL_BYTES: u64 = 24 << 20;
 /// The size of RocksDB's buffer for the WAL.
@@ -225,6 +228,8 @@ fn family_options(cache: &Cache) -> Options {
     options.set_max_write_buffer_number(2);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_level_compaction_dynamic_level_bytes(true);
+    options.set_max_bytes_for_level_base(FIRST_LEVEL_BYTES);
+    options.set_target_file_size_base(FIRST_LEVEL_BYTES);
     options
 }
 
