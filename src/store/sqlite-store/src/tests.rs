@@ -457,6 +457,16 @@ async fn commit_writes_only_its_pages_and_the_head_and_nothing_in_plaintext() {
 }
 
 #[tokio::test]
+async fn large_import_writes_each_page_only_to_the_log_and_to_its_key() {
+    let fixture = Fixture::start(Limits::default()).await;
+    let pages = 4 * PART_PAGES_MAX;
+    assert!(matches!(fixture.replace("a", 1, pages, 1).await, Reply::Committed(_)));
+
+    let copies = fixture.store.keyspace().database().written_bytes() / (u64::from(pages) * PAGE_BYTES as u64);
+    assert_eq!(copies, 2);
+}
+
+#[tokio::test]
 async fn sample_of_layout_1_keeps_its_pages_and_completes_its_journal() {
     let mut fixture = Fixture::start(Limits::default()).await;
     let put = |line: &str| {

@@ -3,7 +3,8 @@
 //! A small transaction is one Raft entry with its pages and the new head. A large one goes through a redo journal:
 //!
 //! ```text
-//! 1  Each part is stored under a key of its own. A failure discards them.
+//! 1  Each part is stored under a key of its own, except for the pages beyond the end of the file. No reader requests
+//!    those, so they are written in place. A failure discards both.
 //! 2  The last part marks the journal as committed. From here on, a failure is followed by another attempt.
 //! 3  One entry per part moves its pages into place.
 //! 4  The head replaces the journal.
@@ -286,16 +287,18 @@ impl Writer {
 
     /// Adds a part to the journal, and returns the journal.
     async fn append(&mut self, namespace: String, write: Write, is_committed: bool) -> Result<Journal, StoreError> {
-        let Write { transaction, size, part, pages, .. } = write;
+        let Write { transaction, size, part, mut pages, .. } = write;
         let journal = Journal { namespace, transaction, size, parts: part + 1, is_committed };
         if part == 0 {
             self.leader.journal_created.notify_one();
         }
 
-        let operations = vec![
-            self.put_record(self.keys().part(part), &Pages { pages }),
-            self.put_record(self.keys().journal(), &journal),
-        ];
+        let end = page_count(self.state.head.record.size);
+        let appended = pages.split_off(pages.partition_point(|page| page.number < end));
+        let mut operations = self.put_pages(appended);
+        operations.push(self.put_record(self.keys().part(part), &Pages { pages }));
+        operations.push(self.put_record(self.keys().journal(), &journal));
+
         // After a failure, there may be no journal whose end would release the promise.
         let promise = self.state.promise.take();
         self.apply(operations).await?;
@@ -373,6 +376,7 @@ impl Writer {
         for part in 0..self.staged_parts() {
             self.apply(vec![delete(self.keys().part(part))]).await?;
         }
+        self.truncate(page_count(self.state.head.record.size)).await?;
         self.apply(vec![delete(self.keys().journal())]).await?;
         self.state.journal = None;
         self.update_usage().await
@@ -380,21 +384,20 @@ impl Writer {
 
     /// Deletes the pages from `start` on, in small entries, because the store holds the old values of an entry in memory.
     async fn truncate(&mut self, start: u32) -> Result<(), StoreError> {
-        // An unfinished commit may have extended the file. The pages are deleted from the end, so the rest has no gaps.
-        let known_end = start.max(page_count(self.state.head.record.size));
-        let replica = self.replica().clone();
-        let beyond = self.keys().pages(known_end..u32::MAX);
-        let extension = blocking(move || replica.count(beyond)).await?;
-        let end = known_end.saturating_add(u32::try_from(extension).unwrap_or(u32::MAX));
+        let mut rest = self.keys().pages(start..u32::MAX);
+        loop {
+            let replica = self.replica().clone();
+            let range = rest.clone();
+            let listed = blocking(move || replica.keys(range, PART_PAGES_MAX as usize)).await?;
+            let Some(last) = listed.kvs.last() else { return Ok(()) };
+            let end = Bytes::from([&last.key[..], b"\0"].concat());
 
-        let disks = self.leader.parts.disks.clone();
-        for first in (start..end).step_by(PART_PAGES_MAX as usize).rev() {
             // Tombstones are written even without space. The attempt frees that of the earlier ones in the WAL.
+            let disks = &self.leader.parts.disks;
             let _reservation = disks.admit(u64::from(PART_PAGES_MAX) * TOMBSTONE_BYTES, Purpose::Essential).await;
-            let range = self.keys().pages(first..end.min(first.saturating_add(PART_PAGES_MAX)));
+            let range = KeyRange { start: std::mem::replace(&mut rest.start, end.clone()), end: Some(end) };
             self.apply(vec![Op::DeleteRange { range }]).await?;
         }
-        Ok(())
     }
 
     /// Commits one entry, and returns its revision.
