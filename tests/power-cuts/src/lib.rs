@@ -10,6 +10,7 @@
 //! ```text
 //!  main, tests     run a number of lives from a seed
 //!  bank            one life of three servers under replicated SQLite, with the hosts and the checker of `nemesis`
+//!  local           one life of a local SQLite file
 //!  life, server    one life of the store, or of the whole server
 //!     ├─ history   the checker
 //!     ├─ writer    the store's process; `protocol` defines its messages
@@ -26,6 +27,7 @@ pub mod bank;
 mod disk;
 mod history;
 mod life;
+pub mod local;
 mod mount;
 mod power;
 pub mod process;

@@ -6,6 +6,7 @@
 //! power-cuts --seed 1 --life 12                       # reproduce a failure
 //! power-cuts --cuts 50 --forget-fsync                 # the checker must report losses
 //! power-cuts --bank --cuts 100 --cuts-per-life 10     # three servers under replicated SQLite
+//! power-cuts --local                                  # a SQLite file on a volume
 //! ```
 
 #![forbid(unsafe_code)]
@@ -14,7 +15,7 @@ use std::{env, ffi::OsString, io, path::PathBuf, process::ExitCode, time::Instan
 
 use clap::{Parser, Subcommand};
 use nemesis::machines::namespaces;
-use power_cuts::{Plan, Tally, WriterConfig, bank, process, run_life, server, write};
+use power_cuts::{Plan, Tally, WriterConfig, bank, local, process, run_life, server, write};
 
 /// One life in this many tests the whole server instead of the store.
 const SERVERS_EVERY: u64 = 10;
@@ -55,6 +56,9 @@ struct Arguments {
     /// Test bank transfers on replicated SQLite instead, with three servers and three nodes
     #[arg(long, conflicts_with_all = ["no_servers", "only_servers"])]
     bank: bool,
+    /// Test bank transfers on a local SQLite file instead
+    #[arg(long, conflicts_with_all = ["no_servers", "only_servers", "bank"])]
+    local: bool,
     /// Directory with the guests that `make guests` builds
     #[arg(long, default_value = "wasm-examples/target/guests")]
     guests: PathBuf,
@@ -127,6 +131,8 @@ impl Arguments {
             let is_server = self.only_servers || (!self.no_servers && life % SERVERS_EVERY == SERVERS_EVERY - 1);
             let (target, result) = if self.bank {
                 ("bank", bank::run_life(&self.bank(life)))
+            } else if self.local {
+                ("local", local::run_life(&self.local(life)))
             } else if is_server {
                 ("server", server::run_life(&self.server(life)))
             } else {
@@ -142,7 +148,8 @@ impl Arguments {
                     let fsync_flag = if self.forget_fsync { " --forget-fsync" } else { "" };
                     let servers = if self.only_servers { " --only-servers" } else { "" };
                     let bank = if self.bank { " --bank" } else { "" };
-                    eprintln!("FAILED ({target}) {failure}{fsync_flag}{servers}{bank}");
+                    let local = if self.local { " --local" } else { "" };
+                    eprintln!("FAILED ({target}) {failure}{fsync_flag}{servers}{bank}{local}");
                 }
             }
         }
@@ -172,6 +179,10 @@ impl Arguments {
             coracle: self.coracle(),
             guests: self.guests.clone(),
         }
+    }
+
+    fn local(&self, life: u64) -> local::Plan {
+        local::Plan { seed: self.seed, life, cuts: self.cuts_per_life, ignore_fsync: self.forget_fsync }
     }
 
     fn coracle(&self) -> PathBuf {

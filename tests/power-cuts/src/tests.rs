@@ -5,7 +5,7 @@ use std::{
     process::{Command, Output},
 };
 
-use crate::{Plan, Tally, WriterConfig, process, run_life, write};
+use crate::{Plan, Tally, WriterConfig, local, process, run_life, write};
 
 /// Environment variable with the writer's configuration.
 const CONFIG_VAR: &str = "POWER_CUTS_ORDERS";
@@ -74,4 +74,22 @@ fn lives_without_fsync() {
         true
     });
     assert!(detected, "no lost write was detected although fsync is ignored");
+}
+
+#[test]
+fn local_sqlite_file_keeps_every_commit() {
+    let obstacle = process::obstacle();
+    test_support::require_kernel!(obstacle.is_none(), "{}", obstacle.unwrap_or_default());
+    let output = inside("tests::lives_of_a_local_file");
+    assert!(output.status.success(), "{}", text(&output));
+}
+
+#[test]
+#[ignore = "run in a mount namespace by the test above"]
+fn lives_of_a_local_file() {
+    let plan = local::Plan { seed: 20_261_201, life: 0, cuts: 60, ignore_fsync: false };
+    let tally = local::run_life(&plan).unwrap_or_else(|failure| panic!("{failure} --local --cuts-per-life 60"));
+    assert!(tally.acknowledged > 50 && tally.losses > 5, "too few commits or losses: {tally:?}");
+
+    assert!(local::run_life(&local::Plan { ignore_fsync: true, ..plan }).is_err(), "no lost commit was detected");
 }

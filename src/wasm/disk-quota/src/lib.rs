@@ -43,7 +43,7 @@ use self::{
 };
 
 /// A journal is [`Purpose::Essential`] up to this size, which is enough to delete rows from about 60 pages.
-const ESSENTIAL_JOURNAL_BYTES: u64 = 256 << 10;
+pub const ESSENTIAL_JOURNAL_BYTES: u64 = 256 << 10;
 
 /// The purpose of an allocation, which decides how early it is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -252,9 +252,6 @@ impl DiskQuota {
 }
 
 /// Returns the current path of an open file. That of a deleted file ends with ` (deleted)`.
-///
-/// # Errors
-/// Fails if the path is longer than `PATH_MAX`.
-pub fn path_of(file: BorrowedFd<'_>) -> io::Result<PathBuf> {
+fn path_of(file: BorrowedFd<'_>) -> io::Result<PathBuf> {
     fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }

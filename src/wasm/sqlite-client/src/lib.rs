@@ -15,7 +15,7 @@
 //! that is not cached. Concurrent writes share one for the commit, and consecutive ones share one for the lock.
 //!
 //! The other uses of SQLite's C interface are here too: [`SqliteFile`] opens a local file in a guest's directory, and
-//! [`with_quota`] and [`with_accounting`] limit a statement's disk space and memory.
+//! [`with_accounting`] limits a statement's memory.
 
 #[cfg(target_os = "linux")]
 mod allocator;
@@ -30,6 +30,7 @@ mod counters;
 mod database;
 mod file;
 mod group;
+mod io_methods;
 mod math;
 pub mod migrations;
 mod nonblocking;
@@ -48,7 +49,7 @@ mod write;
 #[cfg(target_os = "linux")]
 pub use self::{
     allocator::{Accounting, with_accounting},
-    confined::{SqliteFile, initialize, with_quota},
+    confined::{CommitMode, SqliteFile, initialize},
 };
 pub use self::{
     connection::{Access, Connection, configure, has_other_databases},

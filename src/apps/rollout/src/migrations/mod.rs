@@ -24,7 +24,7 @@ pub enum MigrationsError {
         "the database of {app} is in {}, which this command cannot reach\n\
          `coracle logs {app}` shows the migrations that ran, and the table _coracle_migrations records them. To restore:\n  \
          1. Run `coracle scale {app} 0`, and `coracle rollback {app}` to a revision without them.\n  \
-         2. From a Pod or host that mounts the volume, move default.db and any default.db-journal to another directory.\n  \
+         2. From a Pod or host that mounts the volume, move default.db and any default.db-journal or default.db-wal to another directory.\n  \
          3. Rename default.before-migration-NUMBER.db to default.db, and scale the app up again",
         printable(.location)
     )]

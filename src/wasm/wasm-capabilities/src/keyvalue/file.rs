@@ -19,7 +19,7 @@ use rusqlite::{
     config::DbConfig,
     limits::Limit,
 };
-use sqlite_client::{SqliteFile, with_quota};
+use sqlite_client::{CommitMode, SqliteFile};
 
 use super::backend::{BATCH_BYTES_MAX, Backend, BackendError, KEY_BYTES_MAX, KeyPage, VALUE_BYTES_MAX};
 use crate::{Host, data_dir::DataDir, database::Registry};
@@ -199,19 +199,16 @@ impl Database {
         let lock = DIRECTORY_LOCKS.get((stat.st_dev, stat.st_ino));
         let _guard = lock.try_lock_for(TIMEOUT).ok_or(Error::Busy)?;
 
-        let quota = self.host.disk_quota();
-        with_quota(quota, || {
-            let mut file = open(dir, &self.file_name, quota)?;
-            let entries = Entries { transaction: file.transaction_with_behavior(behavior)?, store };
-            let result = operation(&entries)?;
-            entries.transaction.commit()?;
-            Ok(result)
-        })
+        let mut file = open(dir, &self.file_name, self.host.disk_quota())?;
+        let entries = Entries { transaction: file.transaction_with_behavior(behavior)?, store };
+        let result = operation(&entries)?;
+        entries.transaction.commit()?;
+        Ok(result)
     }
 }
 
-fn open(dir: OwnedFd, name: &str, quota: &DiskQuota) -> Result<SqliteFile, Error> {
-    let mut file = SqliteFile::open(dir, name, quota)?;
+fn open(dir: OwnedFd, name: &str, quota: &Arc<DiskQuota>) -> Result<SqliteFile, Error> {
+    let mut file = SqliteFile::open(dir, name, quota, CommitMode::Journal)?;
     file.busy_timeout(TIMEOUT)?;
 
     // The guest can replace the file with one whose schema runs code or whose rows are huge.
@@ -221,8 +218,6 @@ fn open(dir: OwnedFd, name: &str, quota: &DiskQuota) -> Result<SqliteFile, Error
     let deadline = Instant::now() + TIMEOUT;
     file.progress_handler(1000, Some(move || Instant::now() > deadline))?;
 
-    // Deleting the journal is the commit, and only EXTRA syncs the deletion.
-    file.pragma_update(None, "synchronous", "EXTRA")?;
     match file.pragma_query_value(None, "user_version", |row| row.get(0))? {
         0 => file.execute_batch(&format!("BEGIN IMMEDIATE; {SCHEMA} COMMIT;"))?,
         1 => {}

@@ -3,8 +3,8 @@
 //! A short statement runs [inline](super::inline), and any other on a blocking thread. There it first runs
 //! optimistically. If it writes, is part of a transaction or finds the file locked, it queues for the database's write lock and
 //! runs again. All containers on the node share that lock, and for a replicated database those on other nodes too. So they
-//! never see `SQLITE_BUSY` from each other, and a queued statement holds no thread. Neither does a guest's commit to a replicated
-//! database: it passes the lock on, and its result is held back until its group is durable.
+//! never see `SQLITE_BUSY` from each other, and a queued statement holds no thread. A guest's commit passes the lock on,
+//! and its result is held back until its group is durable. Only for a file does that wait hold a thread.
 
 use std::{
     os::fd::OwnedFd,
@@ -27,7 +27,6 @@ use super::{
     Error, Location, Sqlite,
     cluster::Cluster,
     handle::Grant,
-    pool::FileStamp,
     schema::Statement,
     session::{Attempt, LOCK_TIMEOUT, Output, Query, Session},
 };
@@ -50,10 +49,10 @@ pub(super) struct OpenDatabase {
 
 /// The state that all connections to a database share.
 enum SharedDatabase {
-    /// A file that is new or on a remote filesystem has no stamp. Its session is not pooled, and runs nothing inline.
+    /// A session on a remote filesystem is not pooled, runs nothing inline and shares no commits.
     File {
         write_lock: Arc<Mutex<()>>,
-        stamp: Option<FileStamp>,
+        is_local: bool,
     },
     Replicated {
         database: Arc<Database>,
@@ -216,9 +215,9 @@ impl Source {
 
         let Sqlite { host, shared, .. } = &*self.sqlite;
         let database = shared.pool.take(host, &self.name, shared.connections.available_permits(), runtime)?;
-        if let SharedDatabase::File { stamp, .. } = &database.shared
-            && let Target::File(dir, file) = self.target()
-            && !stamp.as_ref().is_some_and(|stamp| stamp.is_current(&**host, dir, &file))
+        if let Some(file) = database.session.handle.file()
+            && let Target::File(dir, name) = self.target()
+            && !dir.stat(&**host, &name).is_ok_and(|stat| file.is_current(&stat))
         {
             database.close(runtime, ());
             return None;
@@ -251,13 +250,11 @@ impl Source {
         let stat = rustix::fs::fstat(&dir).map_err(|error| Error::OpenDir(error.into()))?;
         let is_local = rustix::fs::fstatfs(&dir).is_ok_and(|filesystem| !is_remote_filesystem(&filesystem));
 
-        // The stamp is taken first, so that it cannot belong to a file that has replaced the open one.
-        let stamp = if is_local { FileStamp::of(host, data_dir, &file) } else { None };
-        let is_reusable = self.is_for_guest && stamp.is_some();
+        let is_reusable = self.is_for_guest && is_local;
         let session = Session::open_file(&self.sqlite.host, dir, &file, is_reusable).map_err(explain)?;
 
         let write_lock = WRITE_LOCKS.get((stat.st_dev, stat.st_ino, file));
-        Ok(OpenDatabase { session, shared: SharedDatabase::File { write_lock, stamp } })
+        Ok(OpenDatabase { session, shared: SharedDatabase::File { write_lock, is_local } })
     }
 }
 
@@ -271,14 +268,13 @@ impl OpenDatabase {
 
     fn execute_inline(&mut self, query: &Query) -> Option<Result<Output, Error>> {
         match self.shared {
-            SharedDatabase::File { stamp: None, .. } => None,
+            SharedDatabase::File { is_local: false, .. } => None,
             _ => self.session.execute_inline(query),
         }
     }
 
-    /// A replicated database needs a snapshot for an optimistic attempt. That costs a round trip, which an obvious write skips.
+    /// An obvious write skips the optimistic attempt. For that, a replicated database needs a snapshot, which costs a round trip.
     async fn prepare_first_attempt(&mut self, query: &Query) -> Result<(), Error> {
-        let SharedDatabase::Replicated { database, .. } = &self.shared else { return Ok(()) };
         if self.session.handle.is_locked() {
             return Ok(());
         }
@@ -286,8 +282,10 @@ impl OpenDatabase {
             return self.lock_for_writing().await;
         }
 
-        let snapshot = database.snapshot().await?;
-        self.session.handle.begin(Grant::Replicated(Access::Read(snapshot)));
+        if let SharedDatabase::Replicated { database, .. } = &self.shared {
+            let snapshot = database.snapshot().await?;
+            self.session.handle.begin(Grant::Replicated(Access::Read(snapshot)));
+        }
         Ok(())
     }
 

@@ -37,6 +37,13 @@ impl Handle {
         }
     }
 
+    pub(super) fn file(&self) -> Option<&SqliteFile> {
+        match self.cache.connection() {
+            Backend::File(file) => Some(file),
+            Backend::Replicated(_) => None,
+        }
+    }
+
     pub(super) fn has_file_lock(&self) -> bool {
         self.file_lock.is_some()
     }

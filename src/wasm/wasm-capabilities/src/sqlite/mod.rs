@@ -1,7 +1,7 @@
 //! Spin's SQLite interface, on database files, on the [replicated databases](cluster) of an app or on a [`libsql`] server.
 //!
 //! Except with libSQL, the guest's SQL runs in the runtime's process, outside the Wasm sandbox. [`authorizer`]
-//! restricts the statements, [`sqlite_client::SqliteFile`] the files, [`sqlite_client::with_quota`] their size and
+//! restricts the statements, [`sqlite_client::SqliteFile`] the files and their size, and
 //! [`heap`] the memory. [`embedded`] schedules and cancels the work, [`pool`] reuses connections, and [`inline`](mod@inline)
 //! selects the reads that need no blocking thread.
 
@@ -173,6 +173,8 @@ pub(crate) enum Error {
     MissedCascade,
     #[error(transparent)]
     Io(io::Error),
+    #[error("disk I/O error: the transaction may or may not have been committed: {0}")]
+    Sync(io::Error),
     #[error("expected an SQL statement")]
     NoStatement,
     #[error("the statement is nested too deeply")]

@@ -2,19 +2,18 @@
 //!
 //! A pooled connection behaves like a new one. It has compiled only statements that the [authorizer](super::authorizer) lists as
 //! stateless, none has failed, its counters are reset, and it holds no transaction, lock or snapshot. A request's first statement checks the schema
-//! cookie, and `open` checks a file's [`FileStamp`]. An empty pool has no task or timer.
+//! cookie, and `open` checks that no other process has changed a file. An empty pool has no task or timer.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use parking_lot::Mutex;
-use rustix::fs::Stat;
 use tokio::{
     runtime::Handle,
     time::{Instant, sleep_until},
 };
 
 use super::embedded::OpenDatabase;
-use crate::{Host, data_dir::DataDir, database::IDLE_TIMEOUT};
+use crate::{Host, database::IDLE_TIMEOUT};
 
 /// The memory of all idle connections, which stays charged to the container.
 pub(super) const MAX_IDLE_BYTES: usize = 4 << 20;
@@ -98,20 +97,5 @@ impl State {
         {
             oldest.database.close(runtime, ());
         }
-    }
-}
-
-/// The metadata of a database file. SQLite's own counters do not show that a file was deleted, replaced or overwritten.
-pub(super) struct FileStamp(Box<Stat>);
-
-impl FileStamp {
-    pub(super) fn of(host: &dyn Host, dir: &DataDir, file: &str) -> Option<Self> {
-        dir.stat(host, file).ok().map(Box::new).map(Self)
-    }
-
-    /// Whether the path still leads to the same file, and that is unchanged.
-    pub(super) fn is_current(&self, host: &dyn Host, dir: &DataDir, file: &str) -> bool {
-        let fields = |it: &Stat| (it.st_dev, it.st_ino, it.st_size, it.st_mtime, it.st_ctime, it.st_ctime_nsec);
-        dir.stat(host, file).is_ok_and(|stat| fields(&stat) == fields(&self.0))
     }
 }

@@ -207,8 +207,6 @@ async fn connection_with_state_is_not_reused() {
         "BEGIN",
         "BEGIN IMMEDIATE",
         "SAVEPOINT s",
-        "INSERT INTO t VALUES (3, 30)",
-        "WITH n AS (SELECT 3) DELETE FROM t WHERE id IN n",
         "CREATE TEMP TABLE t (x)",
         "CREATE VIEW temp.v AS SELECT 1",
         "CREATE TEMP TRIGGER r AFTER INSERT ON t BEGIN SELECT 1; END",
@@ -236,19 +234,20 @@ async fn connection_with_state_is_not_reused() {
 #[tokio::test]
 async fn connection_that_has_written_is_reused_with_new_counters() {
     const COUNTERS: &str = "SELECT last_insert_rowid(), changes(), total_changes()";
-    let app = App::replicated(TABLE);
-    for id in 3..8 {
-        let connection = open(&app.sqlite).await;
-        assert_eq!(run(&connection, COUNTERS).await, "Integer(0) Integer(0) Integer(0)");
-        assert_eq!([connection.last_insert_rowid().await as u64, connection.changes().await], [0, 0]);
+    for app in [App::local(TABLE), App::replicated(TABLE)] {
+        for id in 3..8 {
+            let connection = open(&app.sqlite).await;
+            assert_eq!(run(&connection, COUNTERS).await, "Integer(0) Integer(0) Integer(0)");
+            assert_eq!([connection.last_insert_rowid().await as u64, connection.changes().await], [0, 0]);
 
-        run(&connection, "UPDATE t SET x = 0 WHERE id < 3").await;
-        assert_eq!(connection.changes().await, 2);
-        run(&connection, "INSERT INTO t (x) VALUES (changes())").await;
-        assert_eq!(run(&connection, "SELECT x FROM t WHERE id = last_insert_rowid()").await, "Integer(2)");
-        assert_eq!(run(&connection, COUNTERS).await, format!("Integer({id}) Integer(1) Integer(3)"));
-        drop(connection);
-        assert_eq!(app.idle(), 1);
+            run(&connection, "UPDATE t SET x = 0 WHERE id < 3").await;
+            assert_eq!(connection.changes().await, 2);
+            run(&connection, "INSERT INTO t (x) VALUES (changes())").await;
+            assert_eq!(run(&connection, "SELECT x FROM t WHERE id = last_insert_rowid()").await, "Integer(2)");
+            assert_eq!(run(&connection, COUNTERS).await, format!("Integer({id}) Integer(1) Integer(3)"));
+            drop(connection);
+            assert_eq!(app.idle(), 1);
+        }
     }
 }
 

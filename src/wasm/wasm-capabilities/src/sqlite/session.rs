@@ -18,7 +18,7 @@ use rusqlite::{
     types::ValueRef,
 };
 use sqlite_client::{
-    Counters, Receipt, SqliteFile, has_other_databases, splitter::tokens, with_quota, without_blocking,
+    CommitMode, Counters, Receipt, SqliteFile, has_other_databases, splitter::tokens, without_blocking,
 };
 
 use super::{
@@ -109,7 +109,8 @@ pub(super) struct Session {
 impl Session {
     /// Opens the database file `name` without reading it, so this never waits for a lock.
     pub(super) fn open_file(host: &Arc<dyn Host>, dir: OwnedFd, name: &str, is_reusable: bool) -> Result<Self, Error> {
-        Self::open(host, || Ok(Backend::File(SqliteFile::open(dir, name, host.disk_quota())?)), is_reusable)
+        let mode = if is_reusable { CommitMode::Grouped } else { CommitMode::Journal };
+        Self::open(host, || Ok(Backend::File(SqliteFile::open(dir, name, host.disk_quota(), mode)?)), is_reusable)
     }
 
     /// Opens a connection for a replicated database. This does not block.
@@ -150,10 +151,7 @@ impl Session {
         // A read of `temp.sqlite_schema` opens that database, although the authorizer reports only a read.
         let has_temp_database = has_other_databases(&self.handle);
         let is_busy = self.handle.is_locked() || !self.handle.is_autocommit();
-        // A write changes the file's stamp, so the next request would close the session.
-        let has_changed_file =
-            matches!(self.handle.cache.connection(), Backend::File(_)) && self.handle.total_changes() > 0;
-        if !self.is_reusable || self.has_state || has_temp_database || is_busy || has_changed_file {
+        if !self.is_reusable || self.has_state || has_temp_database || is_busy {
             return false;
         }
 
@@ -181,9 +179,7 @@ impl Session {
 
     /// Whether closing only frees a little memory. Otherwise it can roll back, wait for the disk or take long.
     pub(super) fn closes_quickly(&self) -> bool {
-        matches!(self.handle.cache.connection(), Backend::Replicated(_))
-            && !self.handle.is_locked()
-            && self.memory() <= MAX_IDLE_CACHE_BYTES
+        self.handle.file().is_none() && !self.handle.is_locked() && self.memory() <= MAX_IDLE_CACHE_BYTES
     }
 
     pub(super) fn last_insert_rowid(&self) -> i64 {
@@ -334,7 +330,7 @@ impl Session {
     pub(super) fn copy_to(&mut self, dir: OwnedFd, name: &str, cancelled: &Arc<AtomicBool>) -> Result<(), Error> {
         let quota = self.host.disk_quota().clone();
         self.run(cancelled.clone(), |source, _| {
-            let mut target = SqliteFile::open(dir, name, &quota)?;
+            let mut target = SqliteFile::open(dir, name, &quota, CommitMode::Journal)?;
             target.pragma_update(None, "synchronous", "off")?;
 
             let backup = Backup::new(source, &mut target)?;
@@ -366,16 +362,29 @@ impl Session {
             }
             result
         };
-        let result = hooks::with_mode(mode, || with_quota(self.host.disk_quota(), || self.heap.enter(metered)));
+        let result = hooks::with_mode(mode, || self.heap.enter(metered));
 
         self.is_inline_transaction = false;
-        self.finish_statement(result)
+        let result = self.finish_statement(result);
+
+        // The next writer has the lock by now, and so can share the sync.
+        if let Some(file) = self.handle.file()
+            && self.is_result_final(&result)
+        {
+            file.sync().map_err(Error::Sync)?;
+        }
+        result
+    }
+
+    /// Whether the app may act on `result`, which must therefore be durable. It may act on an error, such as a duplicate key,
+    /// without ending its transaction.
+    fn is_result_final<T>(&self, result: &Result<T, Error>) -> bool {
+        result.is_err() || self.handle.is_autocommit()
     }
 
     /// Releases the snapshot or the lock unless a transaction is open, and replaces an I/O error with its cause.
     fn finish_statement<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
-        // An app may act on an error, such as a duplicate key, without ending its transaction.
-        self.receipt = if result.is_err() || self.handle.is_autocommit() { self.handle.receipt() } else { None };
+        self.receipt = if self.is_result_final(&result) { self.handle.receipt() } else { None };
 
         let cause = self.handle.finish_statement();
         result.map_err(|error| cause.map_or(error, Error::Cluster))
