@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import gc
 import io
+import time
 import unittest
 from typing import Any
+from unittest import mock
 
 import fake_host
 
@@ -26,6 +28,34 @@ class LoopTest(unittest.TestCase):
             return [await task for task in asyncio.as_completed([asyncio.sleep(t, t) for t in (0.05, 0.001)])]
 
         self.assertEqual(loop.run(main()), [0.001, 0.05])
+
+    def test_task_that_never_suspends_sees_its_loop_without_an_iteration(self) -> None:
+        async def main() -> bool:
+            return asyncio.current_task() is not None and asyncio.get_running_loop().is_running()
+
+        loop.run(asyncio.sleep(0))
+        with mock.patch.object(loop.EventLoop, "_run_once", side_effect=AssertionError):
+            self.assertTrue(loop.run(main()))
+
+    def test_callbacks_run_although_no_task_suspends(self) -> None:
+        fired: list[str] = []
+
+        async def schedule() -> None:
+            asyncio.get_running_loop().call_soon(fired.append, "soon")
+
+        async def schedule_timer() -> None:
+            asyncio.get_running_loop().call_later(0.01, fired.append, "later")
+
+        async def do_nothing() -> None:
+            pass
+
+        loop.run(schedule())
+        self.assertEqual(fired, ["soon"])
+
+        loop.run(schedule_timer())
+        time.sleep(0.02)
+        loop.run(do_nothing())
+        self.assertEqual(fired, ["soon", "later"])
 
     def test_waiting_for_nothing_fails_after_cleanup(self) -> None:
         cleaned = []

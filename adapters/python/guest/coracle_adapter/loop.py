@@ -5,6 +5,8 @@ loop, as in a thread of its own. If that work blocks on the loop, `block_until` 
 """
 
 import asyncio
+import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
@@ -32,7 +34,15 @@ class DeadlockError(RuntimeError):
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs `coroutine` on the instance's loop. Other tasks pause when it ends, and continue in the next call."""
     asyncio.set_event_loop(_instance_loop)
+    is_only_work = _instance_loop.is_idle()
     task = _instance_loop.create_task(coroutine)
+
+    # Most tasks never suspend, and iterations of the loop would cost more than such a task.
+    if is_only_work:
+        _instance_loop.run_ready_callback()
+        if task.done() and _instance_loop.is_idle():
+            return task.result()
+
     try:
         return _instance_loop.run_until_complete(task)
     except DeadlockError:
@@ -109,6 +119,11 @@ class EventLoop(asyncio.BaseEventLoop):
     """The app's own calls of `asyncio.run` create further instances of this class."""
 
     _run_once: Callable[[], None]
+    _ready: deque[asyncio.Handle]
+    _scheduled: list[asyncio.TimerHandle]
+    _thread_id: int | None
+    _asyncgen_firstiter_hook: Callable[[Any], None]
+    _asyncgen_finalizer_hook: Callable[[Any], None]
 
     def __init__(self) -> None:
         super().__init__()
@@ -119,6 +134,25 @@ class EventLoop(asyncio.BaseEventLoop):
         future = self.create_future()
         self._jobs.append((future, func, args))
         return future
+
+    def is_idle(self) -> bool:
+        """Returns whether an iteration would have nothing to run or to poll."""
+        if self._ready or self._jobs or _waiters:
+            return False
+        return not self._scheduled or self._scheduled[0].when() > self.time()
+
+    def run_ready_callback(self) -> None:
+        """Runs the first callback in the state that `run_forever` sets up, but without an iteration."""
+        hooks = sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(self._asyncgen_firstiter_hook, self._asyncgen_finalizer_hook)
+        self._thread_id = threading.get_ident()
+        asyncio._set_running_loop(self)
+        try:
+            self._ready.popleft()._run()
+        finally:
+            asyncio._set_running_loop(None)
+            self._thread_id = None
+            sys.set_asyncgen_hooks(*hooks)
 
     def resume_until(self, is_done: Callable[[], bool], timeout: float | None) -> None:
         timer = None if timeout is None else self.call_later(timeout, lambda: None)

@@ -19,9 +19,11 @@ async def _drain_after(awaitable: Awaitable[object]) -> None:
     try:
         await awaitable
     finally:
-        deadline = asyncio.get_running_loop().time() + DRAIN_SECONDS
+        deadline = None
         while pending := asyncio.all_tasks() - earlier:
-            timeout = deadline - asyncio.get_running_loop().time()
+            now = asyncio.get_running_loop().time()
+            deadline = deadline or now + DRAIN_SECONDS
+            timeout = deadline - now
             if timeout <= 0:
                 print(f"failed to complete tasks within {DRAIN_SECONDS} s; pausing {pending}", file=sys.stderr)
                 break
