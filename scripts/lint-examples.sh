@@ -19,7 +19,7 @@ tsc --project "$examples"
 python=(../adapters/python hello-python testing/notes-python testing/notes-linux/fastapi ../bench/projects/fastapi)
 ruff check --no-cache --quiet --config ../adapters/python/.ruff.toml "${python[@]}"
 ruff format --no-cache --quiet --diff --config ../adapters/python/.ruff.toml "${python[@]}"
-componentize-py --quiet --wit-path ../adapters/wit --world app bindings "$examples/bindings"
+componentize-py --quiet --wit-path ../adapters/wit --world interpreter bindings "$examples/bindings"
 mypy=(mypy --strict --cache-dir="$examples/mypy" --follow-imports=silent --python-version 3.14)
 MYPYPATH=$examples/bindings "${mypy[@]}" ../adapters/python/{builder,guest,tests}
 "${mypy[@]}" hello-python

@@ -84,7 +84,8 @@ def _componentize(installed: Installed, libraries: dict[str, Path], directory: P
         (work / "plan.json").write_text(json.dumps(plan))
         result = run(
             *(sys.executable, "-I", "-c", _COMPONENTIZE, compiler),
-            *("--wit-path", _WIT, "--world", "app", "componentize", "coracle_engine", "--output", "engine.wasm"),
+            *("--wit-path", _WIT, "--world", "interpreter"),
+            *("componentize", "coracle_engine", "--output", "engine.wasm"),
             *("-p", work / "guest", "-p", installed.directory, "-p", work),
             cwd=directory,
             env={"VIRTUAL_ENV": str(work / "venv"), "RUST_BACKTRACE": "0"},

@@ -18,8 +18,8 @@ sys.path[:] = ["/python", "/site-packages", "/0", "/world", "/bundled"]
 
 # These imports must follow the overlay.
 from coracle_adapter import preload  # noqa: E402
-from coracle_adapter.exports import Handler, IncomingHandler, Run, WitWorld  # noqa: E402
+from coracle_adapter.exports import BufferedHandler, Handler, IncomingHandler, Run, WitWorld  # noqa: E402
 
-__all__ = ["Handler", "IncomingHandler", "Run", "WitWorld"]
+__all__ = ["BufferedHandler", "Handler", "IncomingHandler", "Run", "WitWorld"]
 
 preload.run(overlay, "/2")

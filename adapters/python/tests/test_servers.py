@@ -14,9 +14,9 @@ from coracle_adapter import exchange, loader, streams
 
 
 class Call:
-    """Serves one request as the component's export does, and records the response."""
+    """Serves one request as the component's exports do, and records the response. `output` selects the buffered one."""
 
-    def __init__(self, app: Any, *headers: tuple[str, bytes], body: tuple[bytes, ...] = ()) -> None:
+    def __init__(self, app: Any, *headers: tuple[str, bytes], body: tuple[bytes, ...] = (), output: Any = None) -> None:
         self.body = fake_host.Body()
         request = mock.MagicMock()
         request.method.return_value = streams.to_method("POST")
@@ -33,15 +33,21 @@ class Call:
             mock.patch.object(streams, "to_fields", list),
             contextlib.redirect_stderr(io.StringIO()) as log,
         ):
-            call = exchange.Exchange(request, mock.Mock())
+            if output is None:
+                call = exchange.from_incoming(request, mock.Mock())
+            else:
+                responder = exchange.Responder(mock.Mock(), output)
+                call = exchange.from_buffered("POST\nhttp\nshop\n/", b"".join(body), responder)
             try:
                 loader.create_server(app).serve(call)
             except Exception as error:
                 call.fail(error)
             call.close()
 
+        if not response.body.called:
+            self.body.__exit__()
         self.log = log.getvalue()
-        self.headers = types.OutgoingResponse.call_args.args[0]
+        self.headers = types.OutgoingResponse.call_args.args[0] if types.OutgoingResponse.called else None
         self.status = response.set_status_code.call_args.args[0] if response.set_status_code.called else 200
 
 
@@ -59,7 +65,7 @@ class WsgiTest(unittest.TestCase):
         self.assertEqual(seen["PATH_INFO"].encode("latin-1").decode(), "/café")
         self.assertEqual((seen["HTTP_HOST"], seen["HTTP_COOKIE"]), ("shop:8080", "a=1; b=2"))
         self.assertNotIn("HTTP_X_USER", seen)
-        self.assertEqual(call.headers, [("Set-Cookie", "a=1"), ("Set-Cookie", "b=2"), ("content-length", "7")])
+        self.assertEqual(call.headers, [("set-cookie", b"a=1"), ("set-cookie", b"b=2"), ("content-length", b"7")])
         self.assertEqual((call.status, call.body.written, call.body.is_finished), (201, b"one two", True))
 
     def test_error_before_the_first_chunk_is_a_500(self) -> None:
@@ -149,3 +155,62 @@ class AsgiTest(unittest.TestCase):
 
         self.assertEqual(call.status, 500)
         self.assertIn("ValueError: in a task", call.log)
+
+
+class BufferedTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.output = mock.Mock()
+
+    def serve(self, *chunks: bytes, header: tuple[bytes, bytes] = (b"Name", b"value")) -> Call:
+        """The app declares four bytes, and sends `chunks`."""
+
+        async def app(scope: Any, receive: Any, send: Any) -> None:
+            assert scope["type"] == "http"
+            await send({"type": "http.response.start", "status": 201, "headers": [header, (b"content-length", b"4")]})
+            for chunk in chunks:
+                await send({"type": "http.response.body", "body": chunk, "more_body": True})
+            if chunks:
+                await send({"type": "http.response.body"})
+
+        return Call(app, output=self.output)
+
+    def test_short_response_takes_one_write(self) -> None:
+        call = self.serve(b"body")
+
+        self.output.write.assert_called_once_with(b"201\n2\nname\nvalue\ncontent-length\n4\nbody")
+        self.assertEqual((call.headers, call.log), (None, ""))
+
+    def test_body_in_parts_is_streamed(self) -> None:
+        call = self.serve(b"bo", b"dy")
+
+        self.output.write.assert_not_called()
+        self.assertEqual((call.status, call.body.written, call.body.is_finished), (201, b"body", True))
+
+    def test_rejected_response_is_sent_through_wasi_http(self) -> None:
+        self.output.write.side_effect = fake_host.END_OF_STREAM
+
+        call = self.serve(b"body")
+
+        self.assertEqual((call.status, call.body.written, call.body.is_finished), (201, b"body", True))
+
+    def test_line_break_in_a_header_is_not_written(self) -> None:
+        self.serve(b"body", header=(b"name", b"value\nset-cookie\nstolen"))
+
+        self.output.write.assert_not_called()
+
+    def test_failure_before_the_body_is_a_500(self) -> None:
+        for chunks in ((), (b"too long",)):
+            self.output.reset_mock()
+
+            self.assertIn("failed to send the response", self.serve(*chunks).log)
+
+            self.output.write.assert_called_once()
+            self.assertRegex(self.output.write.call_args.args[0], b"^500\n")
+
+    def test_head_is_split_into_its_parts(self) -> None:
+        head = "GET\nhttps\nshop\n/a?b\nname\ncafé\nempty\n"
+
+        call = exchange.from_buffered(head, None, exchange.Responder())
+
+        self.assertEqual((call.method, call.server(), call.raw_path, call.query), ("GET", ("shop", 443), "/a", "b"))
+        self.assertEqual(call.headers, [(b"name", "café".encode()), (b"empty", b""), (b"host", b"shop")])

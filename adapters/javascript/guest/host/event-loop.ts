@@ -53,6 +53,12 @@ export function drive<T>(value: T | PromiseLike<T>): Promise<T> {
   setEngineTimeout(turn, 0);
   return new Promise((resolve, reject) => {
     onStall = reject;
+    // The engine records the time and the stack for each promise, so a handler's plain result gets no further ones.
+    if (!isThenable(value)) {
+      onSettled = () => resolve(value);
+      return;
+    }
+
     const deliver = (settle: () => void) => {
       // A stalled promise can still be settled by a later call.
       if (onStall === reject) onSettled = settle;
@@ -111,6 +117,10 @@ function turn(): void {
     drop(timeout);
     runTimer(now());
   }
+}
+
+function isThenable<T>(value: T | PromiseLike<T>): value is PromiseLike<T> {
+  return typeof (value as PromiseLike<T> | undefined)?.then === "function";
 }
 
 function wake(pollable: Pollable): void {

@@ -1,33 +1,62 @@
-// The `wasi:http` handler.
+// The handlers of `wasi:http` and of `coracle:http/buffered-handler`.
 
-import { type IncomingRequest, OutgoingResponse, ResponseOutparam } from "wasi:http/types@0.2.0";
+import { type IncomingRequest, OutgoingResponse, type OutputStream, ResponseOutparam } from "wasi:http/types@0.2.0";
 import { type App, checkTriggers, currentApp, startApp } from "../app.ts";
 import { backgroundWork, context, hasBackgroundWork } from "../context.ts";
 import { closeDatabases } from "../d1.ts";
+import { errorPayload } from "../host/bindings.ts";
 import { beginCall, drive, endCall } from "../host/event-loop.ts";
 import { clearTimersAfter, lastTimerId } from "../host/timers.ts";
 import { takeContent } from "../web/body.ts";
+import { concat, encodeUtf8 } from "../web/bytes.ts";
+import type { Content } from "../web/content.ts";
+import type { Headers } from "../web/headers.ts";
 import { Request } from "../web/request.ts";
 import { Response } from "../web/response.ts";
 import { BodyWriter, toPayload } from "./body-writer.ts";
-import { toFields } from "./fields.ts";
-import { HostRequest } from "./incoming-request.ts";
+import { toFields, toLines } from "./fields.ts";
+import { fromBuffered, fromIncoming, type HostRequest } from "./incoming-request.ts";
 
 const HEALTH_PATH = "/.well-known/coracle/health";
+/** A longer body is not worth copying behind its head. For a string, the unit is UTF-16 code units. */
+const MAX_BUFFERED_LENGTH = 65536;
 
-export async function handle(incoming: IncomingRequest, outparam: ResponseOutparam): Promise<void> {
+/** The handles through which a call can respond. */
+interface Responder {
+  output?: OutputStream;
+  outparam?: ResponseOutparam;
+}
+
+/** The buffered handler keeps its handles between calls. */
+const buffered: Responder = {};
+
+export function handle(incoming: IncomingRequest, outparam: ResponseOutparam): Promise<void> {
+  return serve(fromIncoming(incoming), { outparam });
+}
+
+export function handleBuffered(
+  head: string,
+  body: Uint8Array | undefined,
+  output: OutputStream | undefined,
+  outparam: ResponseOutparam | undefined,
+): Promise<void> {
+  if (output) buffered.output = output;
+  if (outparam) buffered.outparam = outparam;
+  return serve(fromBuffered(head, body), buffered);
+}
+
+async function serve(request: HostRequest, responder: Responder): Promise<void> {
   beginCall();
-  const request = new HostRequest(incoming);
 
   let sendBody: () => boolean | Promise<boolean>;
   let earlierTimers = lastTimerId();
   try {
     const app = currentApp() ?? (await drive(startApp()));
     earlierTimers = lastTimerId();
-    sendBody = sendHead(await drive(dispatch(app, request)), request.method, outparam);
+    sendBody = sendHead(await drive(dispatch(app, request)), request.method, responder);
   } catch (error) {
     reportError(error);
-    sendBody = sendHead(new Response("Internal Server Error\n", { status: 500 }), request.method, outparam);
+    sendBody = sendHead(new Response("Internal Server Error\n", { status: 500 }), request.method, responder);
   }
 
   let isDelivered = false;
@@ -48,7 +77,6 @@ export async function handle(incoming: IncomingRequest, outparam: ResponseOutpar
 
   closeDatabases();
   endCall();
-  request.close();
 }
 
 function dispatch(app: App, request: HostRequest): unknown {
@@ -60,7 +88,7 @@ function dispatch(app: App, request: HostRequest): unknown {
 }
 
 /** Sends the status and headers, and returns a function that sends the body. If this throws, nothing has been sent. */
-function sendHead(response: unknown, method: string, outparam: ResponseOutparam): () => boolean | Promise<boolean> {
+function sendHead(response: unknown, method: string, responder: Responder): () => boolean | Promise<boolean> {
   if (!(response instanceof Response)) {
     throw new TypeError(`the fetch handler returned ${response === null ? null : typeof response}, not a Response`);
   }
@@ -68,16 +96,36 @@ function sendHead(response: unknown, method: string, outparam: ResponseOutparam)
   if (status === 0) throw new TypeError("the fetch handler returned Response.error()");
 
   const content = takeContent(response);
-  const payload = content === null ? undefined : toPayload(content);
   const isHead = method === "HEAD";
+  if (responder.output && !isHead && sendBuffered(responder.output, status, headers, content ?? "")) return () => true;
+
+  const payload = content === null ? undefined : toPayload(content);
   const outgoing = new OutgoingResponse(toFields(headers, payload || isHead ? payload?.length : null));
   if (status !== 200) outgoing.setStatusCode(status);
 
   const writer = payload && !isHead ? new BodyWriter(outgoing.body()) : undefined;
-  ResponseOutparam.set(outparam, { tag: "ok", val: outgoing });
+  ResponseOutparam.set(responder.outparam as ResponseOutparam, { tag: "ok", val: outgoing });
   return () => {
     if (payload && writer) return writer.send(payload.data);
     if (payload && !(payload.data instanceof Uint8Array)) payload.data.cancel();
     return true;
   };
+}
+
+/** Sends a whole response with one call to the host. If this returns false, nothing has been sent. */
+function sendBuffered(output: OutputStream, status: number, headers: Headers, body: Content): boolean {
+  if (!(typeof body === "string" || body instanceof Uint8Array) || body.length > MAX_BUFFERED_LENGTH) return false;
+
+  const lines = toLines(headers, null);
+  const count = lines.length / 2;
+  lines.push("");
+  const head = `${status}\n${count}\n${lines.join("\n")}`;
+  try {
+    output.write(typeof body === "string" ? encodeUtf8(head + body) : concat([encodeUtf8(head), body]));
+    return true;
+  } catch (error) {
+    // The host has rejected the response, and `wasi:http` reports the cause.
+    errorPayload(error);
+    return false;
+  }
 }

@@ -1,7 +1,7 @@
 // `Request`.
 
 import { Body, type BodyInit, cloneContent, extractContent, setContent, takeContent } from "./body.ts";
-import type { Source } from "./content.ts";
+import type { Content } from "./content.ts";
 import { Headers, type HeadersInit } from "./headers.ts";
 
 export interface RequestInit {
@@ -16,7 +16,7 @@ export interface RequestInit {
 export abstract class LazyRequest {
   abstract readonly method: string;
   abstract readonly url: string;
-  abstract readonly body: Source | null;
+  abstract readonly body: Content | null;
   abstract headers(): Headers;
   abstract signal(): AbortSignal;
 }

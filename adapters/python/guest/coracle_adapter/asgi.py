@@ -37,7 +37,7 @@ class AsgiServer:
             "raw_path": exchange.raw_path.encode(),
             "query_string": exchange.query.encode(),
             "root_path": "",
-            "headers": [(name.encode(), value) for name, value in exchange.headers],
+            "headers": exchange.headers,
             "client": (UNKNOWN_CLIENT, 0),
             "server": exchange.server(),
             "state": self._lifespan.state.copy(),
@@ -79,8 +79,7 @@ class _Connection:
         exchange = self._exchange
         kind = message["type"]
         if kind == "http.response.start" and not exchange.is_started:
-            headers = [(bytes(name).decode("latin-1"), value) for name, value in message.get("headers", ())]
-            exchange.start(message["status"], headers)
+            exchange.start(message["status"], message.get("headers", ()))
         elif kind == "http.response.body" and exchange.is_started and not exchange.is_finished:
             await self._send_body(message.get("body", b""), message.get("more_body", False))
         else:

@@ -14,26 +14,35 @@ from componentize_py_types import Err
 from wit_world import exports
 from wit_world.imports import environment
 from wit_world.imports.exit import exit_with_code
+from wit_world.imports.streams import OutputStream
 from wit_world.imports.wasi_http_types import IncomingRequest, ResponseOutparam
 from wit_world.imports.wasmcloud_messaging_types import BrokerMessage
 
 from . import command, loader, snapshot, sqlite, tasks
-from .exchange import Exchange
+from .exchange import Exchange, Responder, from_buffered, from_incoming
 from .stdlib import terminal, threads
 
 HEALTH_PATH = "/.well-known/coracle/health"
 
+# The buffered handler keeps its handles between calls.
+_buffered = Responder()
+
 
 class IncomingHandler(exports.IncomingHandler):
     def handle(self, request: IncomingRequest, response_out: ResponseOutparam) -> None:
-        exchange = Exchange(request, response_out)
-        try:
-            _serve(exchange)
-        except BaseException as error:
-            exchange.fail(error)
-        finally:
-            exchange.close()
-            sqlite.end_call()
+        with request:
+            _handle(from_incoming(request, response_out))
+
+
+class BufferedHandler(exports.BufferedHandler):
+    def handle(
+        self, head: str, body: bytes | None, output: OutputStream | None, response_out: ResponseOutparam | None
+    ) -> None:
+        if output is not None:
+            _buffered.output = output
+        if response_out is not None:
+            _buffered.response_out = response_out
+        _handle(from_buffered(head, body, _buffered))
 
 
 class Handler(exports.Handler):
@@ -72,6 +81,16 @@ def _app() -> loader.App:
     try:
         return loader.load()
     finally:
+        sqlite.end_call()
+
+
+def _handle(exchange: Exchange) -> None:
+    try:
+        _serve(exchange)
+    except BaseException as error:
+        exchange.fail(error)
+    finally:
+        exchange.close()
         sqlite.end_call()
 
 

@@ -5,6 +5,7 @@ keeps its resources reachable from a finalizer, which drops them in order.
 """
 
 import asyncio
+import io
 import weakref
 from collections.abc import Iterable
 
@@ -14,6 +15,8 @@ from wit_world.imports.poll import Pollable
 from wit_world.imports.streams import InputStream, OutputStream, StreamError, StreamError_Closed
 
 from . import loop
+
+Headers = Iterable[tuple[str | bytes, str | bytes]]
 
 CHUNK_BYTES = 64 * 1024
 
@@ -57,14 +60,19 @@ def from_method(method: types.Method) -> str:
     return method.value if isinstance(method, types.Method_Other) else _METHOD_NAMES[type(method)]
 
 
-def to_fields(headers: Iterable[tuple[str | bytes, str | bytes]]) -> types.Fields:
-    """Keeps repeated headers, and omits the forbidden ones. Strings are Latin-1. Raises `ValueError` for bad syntax."""
+def to_entries(headers: Headers) -> list[tuple[str, bytes]]:
+    """Keeps repeated headers, and omits the forbidden ones. Strings are Latin-1, and names become lower case."""
     entries = []
     for raw_name, value in headers:
-        name = (raw_name if isinstance(raw_name, str) else raw_name.decode("latin-1")).lower()
+        name = (raw_name if isinstance(raw_name, str) else str(raw_name, "latin-1")).lower()
         if name not in FORBIDDEN_HEADERS:
             entries.append((name, (value.encode("latin-1") if isinstance(value, str) else bytes(value)).strip(b" \t")))
+    return entries
 
+
+def to_fields(headers: Headers) -> types.Fields:
+    """Converts as `to_entries` does. Raises `ValueError` for bad syntax."""
+    entries = to_entries(headers)
     try:
         return types.Fields.from_list(entries)
     except Err:
@@ -145,6 +153,13 @@ class BodyReader:
             raise BodyError(f"failed to read the body: {cause}")
         self._is_complete = True
         return b""
+
+
+class BufferedBody(io.BytesIO):
+    """A body that has arrived completely, with the methods of `BodyReader`."""
+
+    async def aread(self) -> bytes:
+        return self.read()
 
 
 class BodyWriter:

@@ -123,7 +123,8 @@ def _environ(exchange: Exchange) -> dict[str, Any]:
         "wsgi.run_once": False,
     }
 
-    for name, raw_value in exchange.headers:
+    for raw_name, raw_value in exchange.headers:
+        name = raw_name.decode()
         # Otherwise a client's X_Forwarded_For would pass for a proxy's X-Forwarded-For.
         if "_" in name:
             continue

@@ -249,6 +249,7 @@ pub const FILES: &[(&str, &[u8])] = files![
     "python/guest/coracle_adapter/tasks.py",
     "python/guest/coracle_adapter/wsgi.py",
     "python/guest/coracle_engine.py",
+    "wit/deps/buffered-http.wit",
     "wit/deps/cli.wit",
     "wit/deps/clocks.wit",
     "wit/deps/crypto.wit",
