@@ -26,6 +26,8 @@ pub(crate) struct HttpHooks {
     allowed_hosts: Option<Arc<AllowedHosts>>,
     chain: Option<Chain>,
     bodies: usize,
+    /// Whether the current request has yet to subscribe to an expired deadline.
+    pub(super) may_skip_yield: bool,
 }
 
 impl HttpHooks {
@@ -36,6 +38,7 @@ impl HttpHooks {
             allowed_hosts: environment.allowed_hosts.clone(),
             chain,
             bodies: 0,
+            may_skip_yield: false,
         }
     }
 
@@ -49,6 +52,7 @@ impl HttpHooks {
 
     pub fn begin_request(&mut self) {
         self.bodies = 0;
+        self.may_skip_yield = true;
     }
 
     fn body_chunk_size(&mut self, large: usize) -> usize {

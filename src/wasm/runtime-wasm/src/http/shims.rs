@@ -1,9 +1,13 @@
-//! Shadows the `wasi:http` functions where wasmtime is stricter than real guests expect.
+//! Shadows the `wasi:http` functions where wasmtime is stricter than real guests expect, and a timer that is costly in a request.
 
 use http::{header::CONTENT_LENGTH, uri::Authority};
 use wasmtime::{
     StoreContextMut,
     component::{Accessor, Linker, Resource},
+};
+use wasmtime_wasi::{
+    clocks::WasiClocksView,
+    p2::{DynPollable, Pollable, bindings::clocks::monotonic_clock::Host as _, subscribe},
 };
 use wasmtime_wasi_http::{
     FieldMap, RequestOptions, WasiHttp, WasiHttpView,
@@ -28,8 +32,9 @@ type Store<'a> = StoreContextMut<'a, InstanceState>;
 /// The result of a host function: a trap, or the guest's one return value.
 type HostResult<T, E> = wasmtime::Result<(Result<T, E>,)>;
 
-/// `wasi:http` must be in `linker` already.
+/// `wasi:http` and `wasi:clocks` must be in `linker` already.
 pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Result<()> {
+    linker.instance("wasi:clocks/monotonic-clock@0.2.12")?.func_wrap("subscribe-instant", subscribe_instant)?;
     linker.instance("wasi:http/types@0.2.12")?.func_wrap("[method]fields.append", append)?;
     linker.instance("wasi:http/outgoing-handler@0.2.12")?.func_wrap(
         "handle",
@@ -40,6 +45,26 @@ pub(crate) fn add_to_linker(linker: &mut Linker<InstanceState>) -> wasmtime::Res
     linker
         .instance("wasi:http/client@0.3.0")?
         .func_wrap_concurrent("send", |accessor, (request,)| Box::pin(send_p3(accessor, request)))
+}
+
+/// wasmtime yields in the poll of an expired deadline, so that a guest's busy loop does not starve I/O. JavaScript's event loop polls
+/// one in every request, which would then need a task. So the first one of a request does not yield.
+fn subscribe_instant(mut store: Store<'_>, (deadline,): (u64,)) -> wasmtime::Result<(Resource<DynPollable>,)> {
+    let state = store.data_mut();
+    if !state.http_hooks.may_skip_yield || deadline > state.clocks().now()? {
+        return Ok((state.clocks().subscribe_instant(deadline)?,));
+    }
+
+    state.http_hooks.may_skip_yield = false;
+    let expired = state.table.push(Expired)?;
+    Ok((subscribe(&mut state.table, expired)?,))
+}
+
+struct Expired;
+
+#[async_trait::async_trait]
+impl Pollable for Expired {
+    async fn ready(&mut self) {}
 }
 
 /// Accepts a repeated `Content-Length` with the same value, as RFC 9110, section 8.6 allows. wstd appends the header to every
