@@ -1,5 +1,6 @@
 //! `coracle new` and `coracle run`, the examples and the tutorial.
 
+mod adapter_http;
 mod build_errors;
 mod client_binary;
 mod database_servers;

@@ -1,4 +1,4 @@
-//! Allocation budgets of a request to `hello-http`, which reads its environment. They include wasmtime, and exclude hyper.
+//! Budgets for the allocations and tasks of a request. They include wasmtime, and exclude hyper.
 
 use std::{
     fs,
@@ -9,9 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
+use futures::FutureExt;
 use http::{StatusCode, header::HOST};
 use http_body_util::BodyExt;
 use runtime_ipc::service_env::ServiceEnv;
+use tempfile::TempDir;
 use wasmtime::{
     Engine, Module,
     component::{Component, InstancePre, Linker},
@@ -20,7 +23,7 @@ use wasmtime_wasi_http::WasiBody;
 
 use super::{HttpServer, connection};
 use crate::{
-    PoolSize, WasmRuntime,
+    Container, PoolSize, WasmRuntime,
     cpu::time_slice,
     linking::{self, InstanceState, Link, ModuleState},
     standalone,
@@ -34,7 +37,7 @@ const SERVICES_BUDGET: usize = 5;
 const POOL: PoolSize = PoolSize { slots: 4, slot_bytes: 16 << 20 };
 const REQUESTS: u32 = 20;
 
-/// Links components to WASI 0.2.
+/// Links components to WASI.
 struct Wasi;
 
 impl Link for Wasi {
@@ -49,54 +52,72 @@ impl Link for Wasi {
     ) -> wasmtime::Result<InstancePre<InstanceState>> {
         let mut linker = Linker::<InstanceState>::new(component.engine());
         wasmtime_wasi::p2::add_to_linker_async(&mut linker)?;
+        wasmtime_wasi::p3::add_to_linker(&mut linker)?;
         linking::add_to_component_linker(&mut linker)?;
         linker.instantiate_pre(component)
     }
 }
 
+/// A container that serves a guest of `wasm-examples`.
+struct Fixture {
+    server: Arc<HttpServer>,
+    _container: Container,
+    _runtime: WasmRuntime,
+    _dir: TempDir,
+}
+
+impl Fixture {
+    fn new(guest: &str, requests_per_instance: u32, service_env: ServiceEnv) -> Self {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let binary = fs::read(test_support::guest_file(guest)).expect("read the guest");
+        let compiler = Engine::new(&wasm_compiler::engine_config(POOL.slot_bytes)).expect("an engine");
+        let code = dir.path().join("code");
+        fs::write(&code, compiler.precompile_component(&binary).expect("compilation succeeds"))
+            .expect("write succeeds");
+
+        let mut spec = standalone::spec(dir.path(), code);
+        spec.service_env = service_env;
+        spec.http.requests_per_instance = NonZeroU32::new(requests_per_instance).expect("not zero");
+
+        let config = standalone::config(dir.path(), POOL, |_| Ok(Box::new(Wasi)));
+        let runtime = WasmRuntime::new(config.expect("open /proc/meminfo"));
+        let container = runtime.create(spec).expect("a container");
+        let server = container.triggers.get::<HttpServer>().expect("an HTTP server");
+        Self { server, _container: container, _runtime: runtime, _dir: dir }
+    }
+
+    /// Serves one request on this thread, and returns the body with the number of allocations.
+    async fn request(&self) -> (Bytes, usize) {
+        let server = &self.server;
+        let request = http::Request::get("/").header(HOST, "app").body(WasiBody::default()).expect("a valid request");
+        let mut exchange = pin!(async move {
+            let response = connection::respond(server, request, server.address, server.address).await;
+            assert_eq!(response.status(), StatusCode::OK);
+            response.into_body().collect().await.expect("a complete body").to_bytes()
+        });
+
+        // An unoptimised request spans several ticks, and preemption would make the counts vary.
+        let protected_until = Some(Instant::now() + Duration::from_secs(30));
+        let before = fuzzer::allocations();
+        let body = poll_fn(|context| time_slice::run(protected_until, || exchange.as_mut().poll(context)).0).await;
+        (body, fuzzer::allocations() - before)
+    }
+}
+
 /// Returns the fewest allocations of several requests. The first ones also fill caches.
 async fn allocations_per_request(requests_per_instance: u32, services: Vec<Arc<str>>) -> usize {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let binary = fs::read(test_support::guest_file("hello-http")).expect("read the guest");
-    let compiler = Engine::new(&wasm_compiler::engine_config(POOL.slot_bytes)).expect("an engine");
-    let code = dir.path().join("code");
-    fs::write(&code, compiler.precompile_component(&binary).expect("compilation succeeds")).expect("write succeeds");
-
     // The response proves that the guest has read the shared variables.
     let greeting: Arc<str> = Arc::from("GREETING=shared");
-    let mut spec = standalone::spec(dir.path(), code);
-    spec.service_env = ServiceEnv::new(services.into_iter().chain([greeting]).collect());
-    spec.http.requests_per_instance = NonZeroU32::new(requests_per_instance).expect("not zero");
-
-    let config = standalone::config(dir.path(), POOL, |_| Ok(Box::new(Wasi)));
-    let runtime = WasmRuntime::new(config.expect("open /proc/meminfo"));
-    let container = runtime.create(spec).expect("a container");
-    let server = container.triggers.get::<HttpServer>().expect("an HTTP server");
+    let service_env = ServiceEnv::new(services.into_iter().chain([greeting]).collect());
+    let fixture = Fixture::new("hello-http", requests_per_instance, service_env);
 
     let mut fewest = usize::MAX;
     for _ in 0..REQUESTS {
-        fewest = fewest.min(count_request(&server).await);
+        let (body, allocations) = fixture.request().await;
+        assert_eq!(body, "shared\n");
+        fewest = fewest.min(allocations);
     }
     fewest
-}
-
-/// Serves one request on this thread.
-async fn count_request(server: &HttpServer) -> usize {
-    let request = http::Request::get("/").header(HOST, "app").body(WasiBody::default()).expect("a valid request");
-    let mut exchange = pin!(async move {
-        let response = connection::respond(server, request, server.address, server.address).await;
-        assert_eq!(response.status(), StatusCode::OK);
-        response.into_body().collect().await.expect("a complete body").to_bytes()
-    });
-
-    // An unoptimised request spans several ticks, and preemption would make the count vary.
-    let protected_until = Some(Instant::now() + Duration::from_secs(30));
-    let before = fuzzer::allocations();
-    let body = poll_fn(|context| time_slice::run(protected_until, || exchange.as_mut().poll(context)).0).await;
-    let allocations = fuzzer::allocations() - before;
-
-    assert_eq!(body, "shared\n");
-    allocations
 }
 
 #[tokio::test]
@@ -122,4 +143,18 @@ async fn service_variables_are_not_copied_on_the_host() {
     let with = allocations_per_request(1, (0..100).map(line).collect()).await;
 
     assert!(with <= without + SERVICES_BUDGET, "{with} allocations with 100 Services, {without} without");
+}
+
+#[tokio::test]
+async fn short_wasi_p3_response_needs_no_task() {
+    let fixture = Fixture::new("hello-axum", REQUESTS, ServiceEnv::default());
+    let metrics = tokio::runtime::Handle::current().metrics();
+    fixture.request().await;
+    let tasks = metrics.num_alive_tasks();
+
+    // No other task runs during a single poll.
+    let response = tokio::task::unconstrained(fixture.request()).now_or_never();
+
+    assert_eq!(response.expect("a response in the first poll").0, "Hello from Rust, world\n");
+    assert_eq!(metrics.num_alive_tasks(), tasks);
 }

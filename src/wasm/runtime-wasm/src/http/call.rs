@@ -1,13 +1,13 @@
 //! Calls the handler export of an instance, for each version of it.
 
 use futures::FutureExt;
+use http_body_util::BodyExt;
 use wasmtime::{
     Store,
     component::{Accessor, Instance},
 };
 use wasmtime_wasi_http::{
     WasiHttpView,
-    handler::Proxy,
     p2::{
         self,
         bindings::http::types::Scheme,
@@ -16,7 +16,13 @@ use wasmtime_wasi_http::{
     p3,
 };
 
-use super::{Request, Response, exchange::Responder, streams::Occupancy};
+use super::{
+    Request, Response,
+    buffered::{BufferedHandler, BufferedRequest},
+    exchange::Responder,
+    read_ahead::ReadAhead,
+    streams::Occupancy,
+};
 use crate::{
     instance::InstanceState,
     loader::{HandlerPre, HttpIndices},
@@ -25,7 +31,8 @@ use crate::{
 
 /// The handler export of an instance.
 pub(crate) enum Export {
-    Wasi(Proxy),
+    P2(p2::bindings::Proxy, Option<BufferedHandler>),
+    P3(p3::bindings::Service),
     Spin1(wasm_compat::InboundHttp),
 }
 
@@ -36,8 +43,10 @@ impl Export {
         instance: &Instance,
     ) -> wasmtime::Result<Self> {
         Ok(match &pre.http {
-            Some(HttpIndices::P2(indices)) => Self::Wasi(Proxy::P2(indices.load(store, instance)?)),
-            Some(HttpIndices::P3(indices)) => Self::Wasi(Proxy::P3(indices.load(store, instance)?)),
+            Some(HttpIndices::P2(indices)) => {
+                Self::P2(indices.load(&mut *store, instance)?, BufferedHandler::load(store, instance)?)
+            }
+            Some(HttpIndices::P3(indices)) => Self::P3(indices.load(store, instance)?),
             None => Self::Spin1(wasm_compat::InboundHttp::new(store, instance)?),
         })
     }
@@ -66,17 +75,19 @@ pub(super) struct Job {
 
 /// Handles one request, and returns its in-flight marker for work that the guest continues in the background.
 pub(super) async fn call(accessor: &Accessor<InstanceState>, export: &Export, job: Job) -> wasmtime::Result<InFlight> {
-    let Job { request, responder, in_flight, occupancy: _occupancy } = job;
+    let Job { mut request, responder, in_flight, occupancy: _occupancy } = job;
     accessor.with(|mut store| store.get().http_hooks.begin_request());
 
     match export {
         Export::Spin1(handler) => responder.send(Ok(Box::pin(handler.handle(accessor, request)).await?)),
-        Export::Wasi(Proxy::P2(proxy)) => call_p2(accessor, proxy, request, responder).await?,
-        Export::Wasi(Proxy::P3(service)) => {
-            responder.send(call_p3(accessor, service, request).await?);
-            // The store's event loop pumps the body, even after the guest's task has exited.
-            responder.closed().await;
+        Export::P2(_, Some(handler)) if let Some(request) = BufferedRequest::take(&mut request) => {
+            handler.call(accessor, request, responder).await?;
         }
+        Export::P2(proxy, _) => call_p2(accessor, proxy, request, responder).await?,
+        Export::P3(service) => match call_p3(accessor, service, request).await? {
+            Ok(response) => respond_p3(response, responder).await,
+            Err(cause) => responder.send(Err(cause)),
+        },
     }
     Ok(in_flight)
 }
@@ -117,6 +128,19 @@ async fn call_p3(
     match service.handle(accessor, request).await? {
         Ok(response) => accessor.with(|store| response.into_http(store, body_result)).map(Ok),
         Err(code) => Ok(Err(NoResponse::ErrorP3(Box::new(code)))),
+    }
+}
+
+/// Resolves when the body no longer needs the store, whose event loop pumps it even after the guest's task has exited.
+async fn respond_p3(response: Response, responder: Responder) {
+    let (head, body) = response.into_parts();
+    let body = ReadAhead::new(body);
+    responder.send(Ok(Response::from_parts(head, body.clone().boxed_unsync())));
+
+    tokio::select! {
+        biased;
+        true = body.fill() => {}
+        () = responder.closed() => {}
     }
 }
 

@@ -30,6 +30,7 @@ use wasmtime_wasi_http::WasiBody;
 
 use super::{
     Request, Response,
+    buffered::prefetch_body,
     client_timeouts::{Activity, ObservedBody},
     connection_memory::{BUFFER_BYTES_MAX, ConnectionMemory, WINDOW_BYTES},
     forwarded::ForwardedProto,
@@ -174,12 +175,14 @@ impl Connection {
                 .headers()
                 .get(header::CONTENT_TYPE)
                 .is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
-        // The default body is empty and takes no allocation.
-        let mut request = request.map(|body| match body.is_end_stream() {
-            true => WasiBody::default(),
-            false if is_grpc => body.map_err(Into::into).boxed_unsync(),
-            false => self.activity.begin(version).receive(body).map_err(Into::into).boxed_unsync(),
-        });
+        let mut request = match request.body().is_end_stream() {
+            // The default body is empty and takes no allocation.
+            true => request.map(|_| WasiBody::default()),
+            false if is_grpc => request.map(|body| body.map_err(Into::into).boxed_unsync()),
+            false => prefetch_body(request, |body| {
+                self.activity.begin(version).receive(body).map_err(Into::into).boxed_unsync()
+            }),
+        };
         if self.forwarded.is_https(request.headers(), &runtime.config.runtime_dir) {
             request.extensions_mut().insert(Scheme::HTTPS);
         }

@@ -68,6 +68,15 @@ impl Responder {
         }
     }
 
+    pub fn has_responded(&self) -> bool {
+        self.0.state.lock().has_responded
+    }
+
+    /// Returns whether the [`Receiver`] has been dropped.
+    pub fn is_closed(&self) -> bool {
+        !self.0.state.lock().has_receiver
+    }
+
     /// Resolves when the [`Receiver`] has been dropped.
     pub async fn closed(&self) {
         self.0.wait_until(|state| !state.has_receiver).await;

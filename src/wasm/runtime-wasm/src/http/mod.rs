@@ -13,6 +13,7 @@
 mod assets;
 #[cfg(test)]
 mod budget_tests;
+mod buffered;
 mod call;
 mod client_timeouts;
 mod connection;
@@ -26,6 +27,7 @@ mod lease;
 pub(crate) mod listener;
 mod offers;
 mod probe;
+mod read_ahead;
 mod replay;
 mod server;
 mod shims;

@@ -17,6 +17,7 @@ use wasmtime::component::Accessor;
 
 use super::{
     call::{Export, Job, abort_outgoing_bodies, call},
+    exchange::Responder,
     handler::Handler,
     lease::{Leases, Outcome, Termination},
     spans,
@@ -26,6 +27,9 @@ use crate::{
     memory::GrowError,
     trigger::invocation::{Assignment, FailureReason, InFlight, Instance},
 };
+
+/// Each poll can be a whole time slice, during which the thread handles no I/O.
+const POLLS_BEFORE_SPAWN_MAX: usize = 2;
 
 /// Serves `job`, starting in the current task.
 ///
@@ -39,10 +43,18 @@ pub(super) fn start(handler: Arc<Handler>, assignment: Assignment, leases: Lease
         return;
     }
 
+    let p3_responder = handler.code.is_http_p3().then(|| job.responder.clone());
     let mut work = Box::pin(run(handler, assignment, leases, job));
-    if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-        tokio::spawn(work);
+    for _ in 0..POLLS_BEFORE_SPAWN_MAX {
+        if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
+            return;
+        }
+        // A WASI 0.3 guest yields between its response and the task that writes the body.
+        if !p3_responder.as_ref().is_some_and(Responder::has_responded) {
+            break;
+        }
     }
+    tokio::spawn(work);
 }
 
 async fn run(handler: Arc<Handler>, mut assignment: Assignment, leases: Leases, job: Job) {
