@@ -24,6 +24,7 @@ use serde_json::json;
 
 use crate::{
     snapshot::{Store, trimmed},
+    translate::INGRESS_PORTS,
     writes::Write,
 };
 
@@ -49,6 +50,12 @@ pub struct ClaimKey {
     pub addresses: BTreeSet<IpAddr>,
 }
 
+impl ClaimKey {
+    fn without_object(&self) -> Self {
+        Self { object: String::new(), ..self.clone() }
+    }
+}
+
 /// The age of a claim. The lesser one is older.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Seniority {
@@ -57,6 +64,13 @@ pub struct Seniority {
     pub namespace: u64,
     /// The claim's own number.
     pub object: u64,
+}
+
+impl Seniority {
+    /// The index of the claim's ConfigMap.
+    fn range(self) -> u64 {
+        self.object / CLAIMS_PER_CONFIG_MAP
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -72,21 +86,82 @@ pub struct ClaimOrder(BTreeMap<ClaimKey, Seniority>);
 impl ClaimOrder {
     /// Returns the order of exactly `claims`. The new ones follow the known ones, in the given order.
     pub fn updated(&self, claims: impl IntoIterator<Item = ClaimKey>) -> Self {
-        let without_object = |claim: &ClaimKey| ClaimKey { object: String::new(), ..claim.clone() };
-        let mut namespaces: BTreeMap<ClaimKey, u64> =
-            self.0.iter().map(|(claim, seniority)| (without_object(claim), seniority.namespace)).collect();
-        let mut last = self.0.values().map(|seniority| seniority.object).max().unwrap_or_default();
+        let mut namespaces = BTreeMap::new();
+        let mut last = None;
 
         let mut updated = BTreeMap::new();
         for claim in claims {
             updated.entry(claim).or_insert_with_key(|claim| {
                 self.get(claim).unwrap_or_else(|| {
-                    last = last.saturating_add(1);
-                    Seniority { namespace: *namespaces.entry(without_object(claim)).or_insert(last), object: last }
+                    let number = last.unwrap_or_else(|| self.last_number()).saturating_add(1);
+                    last = Some(number);
+                    let namespace = namespaces.entry(claim.without_object());
+                    let namespace = *namespace.or_insert_with_key(|key| self.namespace_number(key).unwrap_or(number));
+                    Seniority { namespace, object: number }
                 })
             });
         }
         Self(updated)
+    }
+
+    fn last_number(&self) -> u64 {
+        self.0.values().map(|seniority| seniority.object).max().unwrap_or_default()
+    }
+
+    /// Returns the [`Seniority::namespace`] of the claims that differ from `key` only in their object.
+    fn namespace_number(&self, key: &ClaimKey) -> Option<u64> {
+        let claims = self.on_host(key.port, key.protocol, &key.host);
+        claims.filter(|(claim, _)| claim.without_object() == *key).last().map(|(_, seniority)| seniority.namespace)
+    }
+
+    fn on_host(&self, port: u16, protocol: Protocol, host: &Host) -> impl Iterator<Item = (&ClaimKey, &Seniority)> {
+        let first = ClaimKey {
+            port,
+            protocol,
+            host: host.clone(),
+            owner_kind: String::new(),
+            owner_namespace: String::new(),
+            object: String::new(),
+            addresses: BTreeSet::new(),
+        };
+        let claims = self.0.range(first..);
+        claims.take_while(move |(claim, _)| claim.port == port && claim.protocol == protocol && claim.host == *host)
+    }
+
+    /// Adds the claims of `updated`, and removes all others that Ingresses have made for `hosts`. `None` removes all others.
+    /// Returns the ConfigMaps that this changes.
+    pub fn replace(&mut self, hosts: Option<&BTreeSet<Host>>, updated: Self) -> BTreeSet<ObjectKey> {
+        let mut replaced = Vec::new();
+        match hosts {
+            None => replaced.extend(self.0.keys()),
+            Some(hosts) => {
+                for (port, protocol) in INGRESS_PORTS {
+                    let claims = hosts.iter().flat_map(|host| self.on_host(port, protocol, host));
+                    replaced.extend(claims.map(|(claim, _)| claim));
+                }
+            }
+        }
+        let obsolete: Vec<_> = replaced.into_iter().filter(|claim| updated.get(claim).is_none()).cloned().collect();
+
+        let mut changed: Vec<_> = obsolete.iter().filter_map(|claim| self.0.remove(claim)).collect();
+        for (claim, seniority) in updated.0 {
+            if self.0.insert(claim, seniority).is_none() {
+                changed.push(seniority);
+            }
+        }
+        changed.into_iter().map(|seniority| config_map_key(seniority.range())).collect()
+    }
+
+    /// Returns the claims that belong in these ConfigMaps.
+    pub fn in_config_maps(&self, keys: &BTreeSet<ObjectKey>) -> Self {
+        let ranges = keys.iter().filter_map(|key| key.name.strip_prefix(NAME_PREFIX)?.parse().ok());
+        let ranges: BTreeSet<u64> = ranges.filter(|range| keys.contains(&config_map_key(*range))).collect();
+        if ranges.is_empty() {
+            return Self::default();
+        }
+
+        let claims = self.0.iter().filter(|(_, seniority)| ranges.contains(&seniority.range()));
+        Self(claims.map(|(claim, seniority)| (claim.clone(), *seniority)).collect())
     }
 
     pub fn get(&self, claim: &ClaimKey) -> Option<Seniority> {
@@ -112,19 +187,19 @@ impl ClaimOrder {
         let mut ranges = BTreeMap::<u64, Vec<Record>>::new();
         for (claim, &seniority) in &self.0 {
             let record = Record { claim: claim.clone(), seniority };
-            ranges.entry(seniority.object / CLAIMS_PER_CONFIG_MAP).or_default().push(record);
+            ranges.entry(seniority.range()).or_default().push(record);
         }
 
         let mut writes = Vec::new();
         let mut obsolete = (**stored).clone();
         for (index, records) in ranges {
-            let name = format!("{NAME_PREFIX}{index}");
+            let key = config_map_key(index);
             let data = Some(encode(records));
-            match obsolete.remove(&ObjectKey::new(NAMESPACE, &name)) {
+            match obsolete.remove(&key) {
                 Some(current) if current.data == data => {}
                 Some(current) => writes.push(Write::replace(&ConfigMap { data, ..(*current).clone() })),
                 None => {
-                    let metadata = json!({"namespace": NAMESPACE, "name": name});
+                    let metadata = json!({"namespace": key.namespace, "name": key.name});
                     writes.push(Write::create::<ConfigMap>(json!({"metadata": metadata, "data": data})));
                 }
             }
@@ -137,6 +212,10 @@ impl ClaimOrder {
 /// Selects the ConfigMaps that hold claims among those of their namespace.
 pub fn select(config_map: ConfigMap) -> Option<ConfigMap> {
     trimmed(config_map).filter(|config_map| config_map.name_any().starts_with(NAME_PREFIX))
+}
+
+fn config_map_key(range: u64) -> ObjectKey {
+    ObjectKey::new(NAMESPACE, format!("{NAME_PREFIX}{range}"))
 }
 
 fn encode(records: Vec<Record>) -> BTreeMap<String, String> {

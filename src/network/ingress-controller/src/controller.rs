@@ -1,11 +1,12 @@
 //! The reconcile loop.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use component_base::Backoff;
 use event_recorder::{Recorder, Severity};
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Secret;
+use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
     task::{JoinError, spawn_blocking},
@@ -16,11 +17,12 @@ use crate::{
     Config, Settings,
     acme::{Issuer, notify_at},
     claim_order::ClaimOrder,
+    incremental::{Plan, Translator},
     local_ca::LocalCa,
     snapshot::{Snapshot, Store},
-    translate::{Translation, Warning, acme::published_challenges, translate},
+    translate::{Translation, Warning, acme::published_challenges},
     watches::Watches,
-    writes::{self, Write},
+    writes::Write,
 };
 
 const WRITE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(30));
@@ -37,10 +39,8 @@ struct Controller {
     /// Notifies `renewal_due` when a certificate of the local CA is due, or the clock jumps.
     renewal_timer: Option<AbortOnDropHandle<()>>,
     renewal_due: Arc<Notify>,
-    /// Loaded once. Afterwards this copy is authoritative, because the cached ConfigMaps lag behind the writes.
-    claim_order: Option<Arc<ClaimOrder>>,
-    /// The warnings of the previous reconcile, which are not recorded again.
-    warnings: BTreeSet<Warning>,
+    /// `None` until the stored claims have been listed. The mutex only lends it to a blocking task.
+    translator: Option<Arc<Mutex<Translator>>>,
 }
 
 enum Outcome {
@@ -65,8 +65,7 @@ pub async fn run(config: Config, recorder: Recorder) {
         local_ca: LocalCa::default(),
         renewal_timer: None,
         renewal_due: Arc::default(),
-        claim_order: None,
-        warnings: BTreeSet::new(),
+        translator: None,
     };
     let mut backoff = WRITE_BACKOFF;
 
@@ -112,36 +111,21 @@ impl Controller {
     }
 
     async fn reconcile(&mut self) -> Outcome {
-        let Some(snapshot) = self.snapshot() else { return Outcome::Pending };
-        let Some(published) = self.watches.published() else { return Outcome::Pending };
-        let Some(stored_claims) = self.watches.stored_claims() else { return Outcome::Pending };
-        let claim_order = self.claim_order.get_or_insert_with(|| Arc::new(ClaimOrder::load(&stored_claims))).clone();
-
-        let mut translation = match self.translate(snapshot.clone(), claim_order, &published).await {
-            Ok(translation) => translation,
-            Err(error) => {
-                tracing::error!(%error, "failed to translate Ingresses and Gateways");
-                return Outcome::Failed;
-            }
+        let plan = match self.plan().await {
+            Ok(plan) => plan,
+            Err(outcome) => return outcome,
         };
-        if let Some(issuer) = &mut self.issuer {
-            issuer.set_published(published_challenges(&snapshot, &translation, &published));
-            let requests = translation.certificate_requests.iter();
-            let requests = requests.map(|(subject, source)| (subject, source.reference())).collect();
-            translation.writes.extend(issuer.reconcile(&snapshot.acme, requests));
+        for Warning { source, reason, message } in plan.new_warnings {
+            self.recorder.record(source.reference(), Severity::Warning, reason, message);
         }
-        self.watches.set_backend_pods(&translation.pod_selectors);
-        self.record(translation.warnings);
 
         // Claims are stored before their hosts are served. A failure does not hold back the routes, which may carry a new
         // restriction.
-        let mut outcome = self.execute_in_order(translation.claim_order.diff(&stored_claims)).await;
-        self.claim_order = Some(Arc::new(translation.claim_order));
+        let mut outcome = self.execute_in_order(plan.claim_writes).await;
 
         // Additions precede deletions, so that requests do not fall to a less specific host in between. Statuses come
         // last, because clients take them as the signal to connect.
-        let (upserts, deletions) = writes::diff(&translation.virtual_hosts, &published);
-        for batch in [upserts, deletions, translation.writes] {
+        for batch in [plan.virtual_host_upserts, plan.virtual_host_deletions, plan.other_writes] {
             if batch.is_empty() {
                 continue;
             }
@@ -151,13 +135,39 @@ impl Controller {
         outcome
     }
 
+    /// Releases the snapshot before any write is sent. A cache must copy its store for a change while a snapshot refers to it.
+    async fn plan(&mut self) -> Result<Plan, Outcome> {
+        let snapshot = self.snapshot().ok_or(Outcome::Pending)?;
+        let published = self.watches.published().ok_or(Outcome::Pending)?;
+        let stored_claims = self.watches.stored_claims().ok_or(Outcome::Pending)?;
+        let new_translator = || Arc::new(Mutex::new(Translator::new(ClaimOrder::load(&stored_claims))));
+        let translator = self.translator.get_or_insert_with(new_translator).clone();
+
+        let mut translation = match self.translate(&translator, snapshot.clone(), &published).await {
+            Ok(translation) => translation,
+            Err(error) => {
+                tracing::error!(%error, "failed to translate Ingresses and Gateways");
+                return Err(Outcome::Failed);
+            }
+        };
+        if let Some(issuer) = &mut self.issuer {
+            issuer.set_published(published_challenges(&snapshot, &translation, &published));
+            let requests = translation.certificate_requests.iter();
+            let requests = requests.map(|(subject, source)| (subject, source.reference())).collect();
+            translation.writes.extend(issuer.reconcile(&snapshot.acme, requests));
+        }
+        self.watches.set_backend_pods(&translation.pod_selectors);
+
+        Ok(translator.lock().commit(translation, &published, &stored_claims))
+    }
+
     /// Translates off the async runtime. If the objects refer to new Secrets or ConfigMaps, it translates the same objects again
     /// with those. Starting over from a new snapshot would publish nothing for as long as new references keep arriving.
     /// It does the same with new certificates of the local CA, so that a new leader never publishes a host without its certificate.
     async fn translate(
         &mut self,
+        translator: &Arc<Mutex<Translator>>,
         mut snapshot: Snapshot,
-        claim_order: Arc<ClaimOrder>,
         published: &Store<Secret>,
     ) -> Result<Translation, JoinError> {
         let mut has_local_certificates = false;
@@ -165,8 +175,10 @@ impl Controller {
             let input = snapshot.clone();
             let enabled = self.config.enabled;
             let now = self.config.clock.now();
-            let claim_order = claim_order.clone();
-            let mut translation = spawn_blocking(move || translate(&input, &claim_order, enabled, now)).await?;
+            let translator = translator.clone();
+            let stored = published.clone();
+            let mut translation =
+                spawn_blocking(move || translator.lock().translate(&input, &stored, enabled, now)).await?;
             if enabled {
                 self.local_ca.add_references(&snapshot, &mut translation);
             }
@@ -188,13 +200,6 @@ impl Controller {
             snapshot.local_ca = self.local_ca.state.clone();
             has_local_certificates = true;
         }
-    }
-
-    fn record(&mut self, warnings: BTreeSet<Warning>) {
-        for Warning { source, reason, message } in warnings.difference(&self.warnings) {
-            self.recorder.record(source.reference(), Severity::Warning, *reason, message);
-        }
-        self.warnings = warnings;
     }
 
     /// Stops at the first write that fails.

@@ -4,8 +4,8 @@
 //!   watches ──▶ Snapshot ──▶ translate ──▶ Translation ──▶ writes ──▶ claim order, virtual hosts, classes, statuses, Events
 //! ```
 //!
-//! All objects compete for the same ports and hosts, so any change translates all of them together. The translation is
-//! a pure function, and only its difference from the cluster is written. There is no periodic resync.
+//! The translation is a pure function, and only its difference from the cluster is written. The `incremental` module leaves out the
+//! Ingresses that a change cannot affect. There is no periodic resync.
 //!
 //! The controller runs on the Raft leader. It resolves precedence, conflicts and references, and publishes one Secret per virtual
 //! host in `coracle-system` ([`ingress_config`]). A route whose restriction cannot be enforced keeps its match and loses its
@@ -22,6 +22,7 @@ mod api;
 mod cache;
 mod claim_order;
 mod controller;
+mod incremental;
 mod local_ca;
 mod node_selection;
 mod preview;

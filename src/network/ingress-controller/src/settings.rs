@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 pub(crate) const TRAEFIK_ALIAS: &str = "traefik";
 
 /// Cluster-wide options. All servers should have the same.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Settings {
     /// Further class names to serve, such as `nginx`, unless another controller's IngressClass has the name.
     pub class_aliases: Vec<String>,
@@ -38,7 +38,7 @@ impl Settings {
 }
 
 /// The CA that issues certificates for hosts without one.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct AcmeSettings {
     /// The URL of the ACME directory.
     pub directory: String,

@@ -45,7 +45,7 @@ const EXCLUDED_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load
 pub type Store<T> = Arc<BTreeMap<ObjectKey, Arc<T>>>;
 
 /// The cached state of the cluster.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Snapshot {
     pub settings: Arc<Settings>,
     pub ingress_classes: Store<IngressClass>,
@@ -107,6 +107,12 @@ pub struct Referenced {
 pub fn in_namespace<'a, T>(store: &'a Store<T>, namespace: &'a str) -> impl Iterator<Item = &'a T> {
     let objects = store.range(ObjectKey::new(namespace, "")..);
     objects.take_while(move |(key, _)| key.namespace == namespace).map(|(_, object)| &**object)
+}
+
+/// Returns those of the objects with `keys` that exist.
+pub fn subset<T>(store: &Store<T>, keys: impl IntoIterator<Item = ObjectKey>) -> Store<T> {
+    let objects = keys.into_iter().filter_map(|key| store.get(&key).cloned().map(|object| (key, object)));
+    Arc::new(objects.collect())
 }
 
 /// The Pods of a Service.

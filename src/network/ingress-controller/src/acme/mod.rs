@@ -54,9 +54,10 @@ const MAX_CONCURRENT_ORDERS: usize = 8;
 pub type PublishedChallenges = BTreeMap<String, Vec<SocketAddr>>;
 
 /// The stored certificates and orders.
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 pub struct State {
-    records: Store<Record>,
+    /// By [`Subject::key`].
+    pub records: Store<Record>,
 }
 
 impl State {

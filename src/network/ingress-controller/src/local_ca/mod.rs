@@ -63,6 +63,14 @@ impl State {
         self.failures.get(host).map(String::as_str)
     }
 
+    /// Returns the hosts whose outcome is different in `other`. A host may be repeated.
+    pub fn changed_hosts<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Host> {
+        let hosts = [self, other].into_iter().flat_map(|state| state.leaves.keys().chain(state.failures.keys()));
+        hosts.filter(|host| {
+            self.certificate(host) != other.certificate(host) || self.failure(host) != other.failure(host)
+        })
+    }
+
     /// Returns when to check the certificates again. It is `None` if no host is requested.
     pub fn next_check(&self, now: Timestamp) -> Option<Timestamp> {
         let renewals = self.leaves.values().map(Leaf::renewal).filter(|time| *time > now);

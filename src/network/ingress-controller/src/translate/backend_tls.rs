@@ -94,7 +94,7 @@ impl<'a> Policies<'a> {
     }
 
     fn ports(&self, service: &ObjectKey) -> &'a [Port] {
-        self.references.snapshot().services.get(service).map_or(&[], |service| &service.tcp)
+        self.references.service(service).map_or(&[], |service| &service.tcp)
     }
 
     /// Replaces this controller's entries in each policy's `status.ancestors`. An ancestor is a Gateway with a route to a

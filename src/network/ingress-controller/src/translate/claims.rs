@@ -16,6 +16,7 @@ use std::{
     sync::Arc,
 };
 
+use api_client::ObjectKey;
 use ingress_config::{Address, Host, Protocol};
 use kube::{Resource, ResourceExt};
 
@@ -274,6 +275,13 @@ impl<'a> Claims<'a> {
         let mut named = hosts::covering(host).filter(|pattern| *pattern != Host::Any);
         let holder = named.find_map(|pattern| self.holder(port, &pattern)).filter(|holder| !holder.admits(namespace));
         holder.or_else(|| self.nodes?.foreign_holder(namespace, port, host))
+    }
+
+    /// Returns the Ingress with the first of `requests` for a port that was granted.
+    pub fn oldest_ingress(&self, requests: &[Claim<'_>], port: u16) -> Option<ObjectKey> {
+        let granted =
+            requests.iter().filter(|claim| claim.port == port && self.is_granted(claim.owner, port, claim.host));
+        granted.map(|claim| &claim.owner.source).find_map(|source| source.dependent())
     }
 
     /// Returns every port and host that has a holder.

@@ -9,8 +9,8 @@ use api_client::ObjectKey;
 use ingress_config::{BackendProtocol, ServiceBackend, ServicePort, secret};
 use network_policy::IngressProxy;
 
-use super::{Problem, Translation, source::Source};
-use crate::snapshot::{PodSelector, Snapshot, in_namespace};
+use super::{Dependency, Problem, Translation, source::Source};
+use crate::snapshot::{PodSelector, ServicePorts, Snapshot, in_namespace};
 
 /// Checks the backends in `output.virtual_hosts`. `sources` are the Ingresses and routes that can own them.
 pub fn report_all<'a>(snapshot: &Snapshot, sources: impl Iterator<Item = &'a Arc<Source>>, output: &mut Translation) {
@@ -31,31 +31,41 @@ pub fn report_all<'a>(snapshot: &Snapshot, sources: impl Iterator<Item = &'a Arc
     let sources: BTreeMap<_, _> = sources.map(|source| (format!("{}/{}", source.kind, source.key), source)).collect();
 
     let mut warnings = Vec::new();
+    let mut dependencies = vec![(None, Dependency::NamespaceLabels(secret::NAMESPACE.to_owned()))];
     for (backend, owners) in owners {
-        if let Some(problem) = check(backend, &proxy, snapshot, &mut output.pod_selectors) {
-            let sources = owners.into_iter().filter_map(|owner| sources.get(owner).copied());
-            warnings.extend(sources.map(|source| (source, problem.clone())));
+        let Some(service) = isolable_service(backend, snapshot) else { continue };
+        let selector = PodSelector { namespace: backend.namespace.clone(), labels: service.selector.clone() };
+        let problem = check(backend, service, &proxy, snapshot);
+
+        for source in owners.into_iter().filter_map(|owner| sources.get(owner).copied()) {
+            dependencies.push((source.dependent(), Dependency::Pods(selector.clone())));
+            warnings.extend(problem.clone().map(|problem| (source, problem)));
         }
     }
+
     for (source, problem) in warnings {
         output.warn(source, problem);
     }
+    for (dependent, dependency) in dependencies {
+        output.depend_on(dependent, dependency);
+    }
 }
 
-/// Adds the backend's Pods to `pod_selectors` if a policy could isolate them.
+/// Returns the backend's Service if a policy could isolate its Pods.
+fn isolable_service<'a>(backend: &ServiceBackend, snapshot: &'a Snapshot) -> Option<&'a ServicePorts> {
+    let has_policies = in_namespace(&snapshot.network_policies, &backend.namespace).next().is_some();
+    let service = snapshot.services.get(&ObjectKey::new(&backend.namespace, &backend.name))?;
+    (has_policies && !service.selector.is_empty() && service.external_name.is_none()).then_some(service)
+}
+
 fn check(
     backend: &ServiceBackend,
+    service: &ServicePorts,
     proxy: &IngressProxy,
     snapshot: &Snapshot,
-    pod_selectors: &mut BTreeSet<PodSelector>,
 ) -> Option<Problem> {
     let namespace = &backend.namespace;
     let policies: Vec<_> = in_namespace(&snapshot.network_policies, namespace).collect();
-    let service = snapshot.services.get(&ObjectKey::new(namespace, &backend.name))?;
-    if policies.is_empty() || service.selector.is_empty() || service.external_name.is_some() {
-        return None;
-    }
-    pod_selectors.insert(PodSelector { namespace: namespace.clone(), labels: service.selector.clone() });
 
     let is_udp = backend.protocol == BackendProtocol::Udp;
     let ports = if is_udp { &service.udp } else { &service.tcp };

@@ -17,6 +17,7 @@ mod backends;
 mod claims;
 mod classes;
 mod conditions;
+mod dependencies;
 mod dropped_parents;
 mod fallback;
 mod gateway;
@@ -53,6 +54,7 @@ use std::{
     sync::Arc,
 };
 
+use api_client::ObjectKey;
 use ingress_config::{Host, VirtualHost};
 use jiff::Timestamp;
 
@@ -62,7 +64,14 @@ use self::{
     static_addresses::Scopes,
     table::{Key, Table},
 };
-pub use self::{references::extract_certificates, source::Source, static_addresses::requested as requested_addresses};
+pub use self::{
+    dependencies::{Dependencies, Dependency, Dependent},
+    ingress::PORTS as INGRESS_PORTS,
+    references::extract_certificates,
+    source::Source,
+    static_addresses::requested as requested_addresses,
+    unserved::selects_traefik,
+};
 use crate::{
     acme::Subject,
     claim_order::ClaimOrder,
@@ -91,6 +100,12 @@ pub struct Translation {
     pub certificate_requests: BTreeMap<Subject, Arc<Source>>,
     /// The hosts that need a certificate from the local CA.
     pub local_certificate_requests: BTreeSet<Host>,
+    pub dependencies: Dependencies,
+    /// The Ingresses with the oldest granted claims on ports 80 and 443. They decide the ports' protocols, and cause all that exists
+    /// once for any number of Ingresses, such as the virtual host of the default certificate.
+    ///
+    /// `None` if a port has no such claim, or if a Gateway has a static address, whose virtual hosts depend on all others.
+    pub port_holders: Option<BTreeSet<ObjectKey>>,
 }
 
 /// A Warning Event.
@@ -176,6 +191,11 @@ pub fn translate(snapshot: &Snapshot, claim_order: &ClaimOrder, enabled: bool, n
         scopes.addresses.push((claims, usage));
     }
 
+    if scopes.addresses.is_empty() {
+        let holders = INGRESS_PORTS.into_iter().map(|(port, _)| claims.oldest_ingress(&requests, port));
+        output.port_holders = holders.collect();
+    }
+
     for (ingress, ports) in ingresses.iter().zip(&ingress_ports) {
         ingress.update_status(snapshot, ports, &mut output);
     }
@@ -194,6 +214,12 @@ pub fn translate(snapshot: &Snapshot, claim_order: &ClaimOrder, enabled: bool, n
         isolated_backends::report_all(snapshot, sources.chain(routes.iter().map(|route| &route.source)), &mut output);
     }
 
-    output.referenced = references.into_referenced();
+    let listener_hosts = gateways.values().flat_map(|gateway| &gateway.listeners).map(|listener| &listener.host);
+    for host in listener_hosts.chain(routes.iter().flat_map(|route| &route.hosts)) {
+        references.record(Dependency::Host(host.clone()));
+    }
+    for (dependent, dependency) in references.take_dependencies() {
+        output.depend_on(dependent, dependency);
+    }
     output
 }

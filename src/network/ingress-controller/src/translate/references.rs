@@ -1,12 +1,9 @@
 //! Resolves references to Services, Secrets, ConfigMaps and namespaces, and from policies.
 
-use std::{
-    cell::RefCell,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 use api_client::ObjectKey;
-use apimachinery::{names, selectors::matches_selector};
+use apimachinery::selectors::matches_selector;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use ingress_config::{BackendProtocol, Certificate, ServiceBackend, ServicePort, SourceFilter};
 use k8s_openapi::{ByteString, apimachinery::pkg::apis::meta::v1::LabelSelector};
@@ -16,20 +13,22 @@ use rustls::{
     pki_types::{CertificateDer, pem::PemObject},
 };
 
-use super::{Problem, source::Source};
+use super::{Dependencies, Dependency, Dependent, Problem, source::Source};
 use crate::{
     Settings, annotations,
     api::{GROUP, gateway::Reference, policy::Policy},
-    snapshot::{DataTooLarge, MAX_DATA_BYTES, Port, Referenced, SecretError, Snapshot},
+    snapshot::{DataTooLarge, MAX_DATA_BYTES, Port, SecretError, ServicePorts, Snapshot},
 };
 
 const CA_KEY: &str = "ca.crt";
 /// The length of a line of PEM (RFC 7468), before base64.
 const PEM_LINE_BYTES: usize = 48;
 
+/// Records each lookup as a dependency.
 pub struct References<'a> {
     snapshot: &'a Snapshot,
-    referenced: RefCell<Referenced>,
+    dependent: Dependent,
+    dependencies: Rc<RefCell<Dependencies>>,
 }
 
 /// The reason that a Service port cannot be a backend.
@@ -83,7 +82,12 @@ enum InvalidCa {
 
 impl<'a> References<'a> {
     pub fn new(snapshot: &'a Snapshot) -> Self {
-        Self { snapshot, referenced: RefCell::default() }
+        Self { snapshot, dependent: None, dependencies: Rc::default() }
+    }
+
+    /// Returns a handle whose lookups are recorded for `source`.
+    pub fn for_source(&self, source: &Source) -> Self {
+        Self { snapshot: self.snapshot, dependent: source.dependent(), dependencies: self.dependencies.clone() }
     }
 
     pub fn snapshot(&self) -> &'a Snapshot {
@@ -94,14 +98,23 @@ impl<'a> References<'a> {
         &self.snapshot.settings
     }
 
-    /// Returns the Secrets and ConfigMaps that were looked up.
-    pub fn into_referenced(self) -> Referenced {
-        self.referenced.into_inner()
+    pub fn record(&self, dependency: Dependency) {
+        self.dependencies.borrow_mut().insert((self.dependent.clone(), dependency));
+    }
+
+    /// Returns the lookups of all handles.
+    pub fn take_dependencies(&self) -> Dependencies {
+        self.dependencies.take()
+    }
+
+    pub fn service(&self, key: &ObjectKey) -> Option<&'a ServicePorts> {
+        self.record(Dependency::Service(key.clone()));
+        self.snapshot.services.get(key).map(|service| &**service)
     }
 
     /// Returns a Secret's certificate, and records the Secret as one to watch.
     pub fn certificate(&self, key: &ObjectKey) -> Result<&'a Certificate, CertificateError<'a>> {
-        record(&mut self.referenced.borrow_mut().certificates, key);
+        self.record(Dependency::Certificate(key.clone()));
 
         let result =
             self.snapshot.certificates.get(key).map_or(Err(&SecretError::NotFound), |result| (**result).as_ref());
@@ -114,12 +127,12 @@ impl<'a> References<'a> {
     }
 
     fn secret_entry(&self, key: &ObjectKey) -> Option<Result<&'a BTreeMap<String, ByteString>, &'a DataTooLarge>> {
-        record(&mut self.referenced.borrow_mut().secrets, key);
+        self.record(Dependency::Secret(key.clone()));
         Some((**self.snapshot.secrets.get(key)?).as_ref().map(|data| &data.0))
     }
 
     fn config_map_entry(&self, key: &ObjectKey) -> Option<Result<&'a BTreeMap<String, String>, &'a DataTooLarge>> {
-        record(&mut self.referenced.borrow_mut().config_maps, key);
+        self.record(Dependency::ConfigMap(key.clone()));
         Some((**self.snapshot.config_maps.get(key)?).as_ref())
     }
 
@@ -168,7 +181,7 @@ impl<'a> References<'a> {
         port: &ServicePort,
         protocol: BackendProtocol,
     ) -> Result<(ServiceBackend, Option<&'a Port>), BackendError> {
-        let service = self.snapshot.services.get(key).ok_or_else(|| BackendError::NoService(key.clone()))?;
+        let service = self.service(key).ok_or_else(|| BackendError::NoService(key.clone()))?;
         if service.external_name.is_some() && !self.settings().allows_external_names {
             return Err(BackendError::ExternalName(key.clone()));
         }
@@ -193,7 +206,7 @@ impl<'a> References<'a> {
 
     /// Reports an access restriction on a backend Service, which must then get no requests.
     pub fn service_restriction(&self, key: &ObjectKey) -> Option<Problem> {
-        let cause = self.snapshot.services.get(key)?.restriction.as_ref()?;
+        let cause = self.service(key)?.restriction.as_ref()?;
         Some(Problem::restriction(&format!("on Service {key}, {cause}")))
     }
 
@@ -259,15 +272,9 @@ impl<'a> References<'a> {
 
     /// Whether a selector matches a namespace. An absent or invalid selector matches none.
     pub fn selects_namespace(&self, selector: Option<&LabelSelector>, namespace: &str) -> bool {
+        self.record(Dependency::NamespaceLabels(namespace.to_owned()));
         let labels = self.snapshot.namespace_labels.get(&ObjectKey::new("", namespace));
         labels.is_some_and(|labels| matches_selector(selector, labels))
-    }
-}
-
-/// Omits an invalid key, because it would end up in a URL and a field selector.
-fn record(keys: &mut BTreeSet<ObjectKey>, key: &ObjectKey) {
-    if names::is_dns1123_label(&key.namespace).is_empty() && names::is_dns1123_subdomain(&key.name).is_empty() {
-        keys.insert(key.clone());
     }
 }
 

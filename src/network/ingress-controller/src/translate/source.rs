@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::{Resource, ResourceExt};
 
+use super::Dependent;
 use crate::api::{Object, Spec};
 
 /// An object that contributes to the configuration. The order is that of precedence: by creation time, then
@@ -48,6 +49,10 @@ impl Source {
 
     pub fn namespace(&self) -> &str {
         &self.key.namespace
+    }
+
+    pub fn dependent(&self) -> Dependent {
+        (self.kind == "Ingress").then(|| self.key.clone())
     }
 
     /// Returns the `involvedObject` of an Event.

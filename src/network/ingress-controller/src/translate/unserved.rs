@@ -1,6 +1,6 @@
 //! Reports the routes that no controller serves. They have no status that could show it.
 
-use std::sync::Arc;
+use std::{cell::LazyCell, sync::Arc};
 
 use api_client::ObjectKey;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -14,20 +14,23 @@ use super::{
 use crate::{
     CLASS_NAME,
     api::{Object, Spec, route::RouteSpec},
-    snapshot::{Snapshot, Store},
+    snapshot::{ServicePorts, Snapshot, Store},
 };
 
 const TRAEFIK_CONTROLLER: &str = "traefik.io/ingress-controller";
 const TRAEFIK_NAME: &str = "traefik";
 
 pub fn report_all(snapshot: &Snapshot, ingress_classes: &IngressClasses<'_>, output: &mut Translation) {
-    let has_traefik = has_traefik(snapshot);
+    // The search visits all Services, and few clusters have an object that needs it.
+    let has_traefik = LazyCell::new(|| has_traefik(snapshot));
     for ingress in snapshot.ingresses.values() {
-        if let Some(problem) = ingress_problem(ingress, ingress_classes, has_traefik) {
+        if let Some(problem) = ingress_problem(ingress, ingress_classes, || *has_traefik) {
             output.warn(&Source::of(&**ingress), problem);
         }
     }
-    if !has_traefik {
+    let mut traefik_routes =
+        snapshot.ingress_routes.iter().chain(snapshot.traefik_stream_routes.iter().map(|(_, store)| store));
+    if traefik_routes.any(|store| !store.is_empty()) && !*has_traefik {
         report_traefik_routes(snapshot, output);
     }
 
@@ -52,20 +55,24 @@ fn has_traefik(snapshot: &Snapshot) -> bool {
     let is_traefik =
         |class: &IngressClass| class.spec.iter().any(|spec| spec.controller.as_deref() == Some(TRAEFIK_CONTROLLER));
     snapshot.ingress_classes.values().any(|class| is_traefik(class))
-        || snapshot.services.values().any(|service| service.selector.values().any(|value| value == TRAEFIK_NAME))
+        || snapshot.services.values().any(|service| selects_traefik(service))
 }
 
-fn ingress_problem(ingress: &Ingress, classes: &IngressClasses<'_>, has_traefik: bool) -> Option<Problem> {
+pub fn selects_traefik(service: &ServicePorts) -> bool {
+    service.selector.values().any(|value| value == TRAEFIK_NAME)
+}
+
+fn ingress_problem(ingress: &Ingress, classes: &IngressClasses<'_>, has_traefik: impl Fn() -> bool) -> Option<Problem> {
     if !classes.is_classless(ingress) {
         // Traefik compares the annotation with a name in its own configuration, such as `traefik-external`.
         let annotation = ingress.annotations().get(LEGACY_ANNOTATION);
-        let is_served = has_traefik && annotation.is_some_and(|class| class.starts_with(TRAEFIK_NAME));
+        let is_served = annotation.is_some_and(|class| class.starts_with(TRAEFIK_NAME)) && has_traefik();
         return classes.missing_class(ingress).filter(|_| !is_served);
     }
 
     // Traefik serves every Ingress without a class, and other controllers can be configured to.
     let status = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
-    let is_served = has_traefik || status.is_some_and(|addresses| !addresses.is_empty());
+    let is_served = status.is_some_and(|addresses| !addresses.is_empty()) || has_traefik();
     let message = "the Ingress has no class, and no IngressClass is the default; set spec.ingressClassName";
     (!is_served).then(|| Problem::new("IngressClassNotFound", message))
 }

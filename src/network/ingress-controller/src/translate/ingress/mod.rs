@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use self::resolver::IngressResolver;
 pub use self::rules::Rule;
 use super::{
-    Problem, Translation, acme, addresses,
+    Dependency, Problem, Translation, acme, addresses,
     claims::{Claim, Owner},
     fallback, hosts,
     ingress_classes::IngressClasses,
@@ -31,6 +31,7 @@ use super::{
     traefik,
 };
 use crate::{
+    acme::Subject,
     annotations::{
         Annotations,
         nginx::{Options, Url},
@@ -111,6 +112,7 @@ pub fn compile_all<'a>(
 
     let regex_hosts = regex_hosts(&ingresses);
     for ingress in &mut ingresses {
+        let references = &references.for_source(&ingress.owner.source);
         let own_hosts = regex_hosts.get(ingress.namespace());
         let uses_regex = |host: &Host| own_hosts.and_then(|hosts| hosts.get(host)).copied();
         if ingress.is_main() {
@@ -129,7 +131,7 @@ pub fn compile_all<'a>(
         let own_hosts = regex_hosts.get(orphan.namespace());
         let uses_regex = |host: &Host| own_hosts.and_then(|hosts| hosts.get(host)) == Some(&true);
         // Its other problems are reported once it has a class.
-        orphan.add_rules(uses_regex, references, &mut Translation::default());
+        orphan.add_rules(uses_regex, &references.for_source(&orphan.owner.source), &mut Translation::default());
         for (port, _) in PORTS {
             orphan.drop_rules(port, |_| true, table);
         }
@@ -179,6 +181,7 @@ impl<'a> Ingress<'a> {
         references: &References<'a>,
     ) -> Self {
         let owner = Owner::of(object);
+        let references = &references.for_source(&owner.source);
         let resolver = IngressResolver { source: &owner.source, references, served_hosts };
         let (annotations, options) =
             Annotations::of_ingress(object.annotations(), &resolver, classes.has_nginx_defaults(object));
@@ -201,6 +204,7 @@ impl<'a> Ingress<'a> {
             tls_hosts: BTreeSet::new(),
             cert_manager_hosts: BTreeSet::new(),
         };
+        ingress.record_hosts(references);
         if solver::is_solver(&ingress) {
             ingress.is_solver = true;
             ingress.hosts.clear();
@@ -210,6 +214,27 @@ impl<'a> Ingress<'a> {
             ingress.authenticate_over_https();
         }
         ingress
+    }
+
+    /// Records every host that the Ingress names, whether or not it gets to claim the host.
+    fn record_hosts(&self, references: &References<'_>) {
+        let mut named = self.hosts.clone();
+        let tls_hosts = self.spec.tls.iter().flatten().flat_map(|entry| entry.hosts.iter().flatten());
+        named.extend(tls_hosts.chain(&self.options.server_aliases).map(|name| hosts::of_ingress(name)));
+        named.extend(self.spec.default_backend.as_ref().map(|_| Host::Any));
+        for host in self.hosts.iter().filter(|_| self.options.redirects_www) {
+            if let Host::Exact(name) = host {
+                named.insert(rules::www_alias(name));
+            }
+        }
+
+        for host in named {
+            if acme::is_enabled(references) {
+                let subject = Subject { namespace: self.namespace().to_owned(), host: host.to_string() };
+                references.record(Dependency::AcmeRecord(subject.key()));
+            }
+            references.record(Dependency::Host(host));
+        }
     }
 
     /// Moves the subrequests for one of the proxy's own hosts away from port 80, where they would be redirected.

@@ -16,7 +16,7 @@ use crate::{
         nginx::{AuthTarget, Resolver},
     },
     translate::{
-        Problem, Translation,
+        Dependency, Problem, Translation,
         references::{BackendError, CaSource, References},
         source::Source,
     },
@@ -31,6 +31,13 @@ pub struct IngressResolver<'r, 'a> {
 }
 
 impl IngressResolver<'_, '_> {
+    /// Whether an Ingress in the namespace has a rule for exactly this host.
+    fn is_served(&self, name: &str) -> bool {
+        let host = Host::Exact(name.to_owned());
+        self.references.record(Dependency::Host(host.clone()));
+        self.served_hosts.contains(&(self.namespace().to_owned(), host))
+    }
+
     /// Returns the Service that a DNS name would resolve to in a Pod.
     fn service_of(&self, host: &str) -> Option<ObjectKey> {
         let labels: Vec<&str> = host.split('.').collect();
@@ -43,7 +50,7 @@ impl IngressResolver<'_, '_> {
             [name] => ObjectKey::new(self.namespace(), name),
             _ => return None,
         };
-        self.references.snapshot().services.contains_key(&key).then_some(key)
+        self.references.service(&key).map(|_| key)
     }
 }
 
@@ -67,7 +74,7 @@ impl Resolver for IngressResolver<'_, '_> {
 
         let mut backend = if let Some(key) = self.service_of(host) {
             self.references.tcp_backend(&key, &port).map_err(|error| error.to_string())?
-        } else if self.served_hosts.contains(&(self.namespace().to_owned(), Host::Exact(host.to_owned()))) {
+        } else if self.is_served(host) {
             // Neither a wildcard nor another namespace's host counts: it could admit everyone in place of an external service.
             return Ok(None);
         } else if self.references.settings().allows_external_names {
@@ -102,7 +109,7 @@ pub fn traefik_protocol(
 ) -> Option<BackendProtocol> {
     let reference = backend.service.as_ref()?;
     let key = ObjectKey::new(source.namespace(), &reference.name);
-    let service = references.snapshot().services.get(&key)?;
+    let service = references.service(&key)?;
 
     match service.scheme.as_deref().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
         "http" => return Some(BackendProtocol::Http),

@@ -324,7 +324,7 @@ impl Ingress<'_> {
 
         for host in self.spec.rules.iter().flatten().map(rule_host) {
             let Host::Exact(name) = host else { continue };
-            let alias = Host::Exact(name.strip_prefix("www.").map_or_else(|| format!("www.{name}"), str::to_owned));
+            let alias = www_alias(&name);
             if !has_rules(&alias) {
                 let redirect =
                     Redirect { status_code: 308, scheme: None, hostname: Some(name), port: None, path: None };
@@ -336,6 +336,11 @@ impl Ingress<'_> {
             }
         }
     }
+}
+
+/// Returns `www.HOST` for `HOST`, and the reverse.
+pub fn www_alias(name: &str) -> Host {
+    Host::Exact(name.strip_prefix("www.").map_or_else(|| format!("www.{name}"), str::to_owned))
 }
 
 fn matching(path: PathMatch) -> Match {

@@ -10,6 +10,7 @@ mod dropped_routes;
 mod gateway;
 mod gateway_service;
 mod https_redirect;
+mod incremental;
 mod ingress;
 mod isolated_backends;
 mod listener_set;

@@ -52,7 +52,9 @@ fn only_valid_names_are_watched() {
         assert!(references.secret(&key(name)).is_none());
     }
 
-    assert_eq!(references.into_referenced().secrets, [key("a/missing")].into());
+    let mut output = Translation::default();
+    references.take_dependencies().iter().for_each(|(_, dependency)| output.watch(dependency));
+    assert_eq!(output.referenced.secrets, [key("a/missing")].into());
 }
 
 #[test]

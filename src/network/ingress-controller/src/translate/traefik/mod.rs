@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use self::rule::{HostCondition, PathCondition, Term};
 use super::{
-    Problem, Translation,
+    Dependency, Problem, Translation,
     claims::Claims,
     hosts,
     ingress::HTTP_PORT,
@@ -111,12 +111,13 @@ fn deny_routes(
 
         for Term { host, path } in terms.unwrap_or_else(|_| rule::salvage_hosts(rule)) {
             let selector = host_selector(host);
-            if let HostSelector::Host(host) = &selector
-                && let Some(holder) = claims.foreign_holder(source.namespace(), HTTP_PORT, host)
-            {
-                let host = hosts::describe(host);
-                let message = format!("the restriction of {host} has no effect on the routes of {}", holder.source);
-                output.warn(source, Problem::new("HostnameConflict", message));
+            if let HostSelector::Host(host) = &selector {
+                output.depend_on(None, Dependency::Host(host.clone()));
+                if let Some(holder) = claims.foreign_holder(source.namespace(), HTTP_PORT, host) {
+                    let host = hosts::describe(host);
+                    let message = format!("the restriction of {host} has no effect on the routes of {}", holder.source);
+                    output.warn(source, Problem::new("HostnameConflict", message));
+                }
             }
 
             let (path, rank) = path_match(if denies_hosts { PathCondition::Any } else { path });
