@@ -32,6 +32,8 @@ pub struct ContainerContext<'a> {
     pub service_env: &'a ServiceEnv,
     /// The container's volume mounts.
     pub volumes: &'a [Volume],
+    /// Whether the Pod may have Linux containers, which can open the files on its volumes.
+    pub may_have_linux_containers: bool,
     /// A directory that is private to the container and deleted with it. It may not exist yet.
     pub scratch_dir: &'a Path,
     /// The worker's clients for the cluster's data.

@@ -354,6 +354,7 @@ pub(crate) fn with_context<T>(
         env: &spec.env,
         service_env: &spec.service_env,
         volumes: &spec.mounts.iter().map(volume).collect::<Vec<_>>(),
+        may_have_linux_containers: matches!(spec.pod.network_namespace, crate::NetworkNamespace::Pod),
         scratch_dir: &spec.dir.join("capabilities"),
         guest_data: &container.runtime.guest_data,
         runtime_dir: &container.runtime.config.runtime_dir,

@@ -38,17 +38,20 @@ impl FileLock {
         self.level
     }
 
-    /// Takes the levels up to `target` in order. After a conflict, those before it are still held.
-    pub fn raise(&mut self, file: &File, target: Level) -> io::Result<()> {
-        if self.level < Level::Shared {
-            // A writer that waits for the readers to leave holds the pending byte.
+    /// Takes SHARED for a new reader. Even if that is held already, this fails while a writer waits for the readers to leave.
+    pub fn admit_reader(&mut self, file: &File) -> io::Result<()> {
+        if self.level <= Level::Shared {
             set(file, F_RDLCK, PENDING)?;
             let shared = set(file, F_RDLCK, SHARED);
             set(file, F_UNLCK, PENDING)?;
             shared?;
             self.level = Level::Shared;
         }
+        Ok(())
+    }
 
+    /// Takes the levels above SHARED up to `target` in order. After a conflict, those before it are still held.
+    pub fn raise(&mut self, file: &File, target: Level) -> io::Result<()> {
         for (level, range) in [(Level::Pending, PENDING), (Level::Exclusive, SHARED)] {
             if self.level < level && level <= target {
                 set(file, F_WRLCK, range)?;

@@ -16,7 +16,7 @@ use std::{
     os::unix::fs::FileExt,
     sync::{Arc, OnceLock},
     thread,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use disk_quota::{DiskQuota, ESSENTIAL_JOURNAL_BYTES, Position, Purpose, Reservation};
@@ -35,11 +35,6 @@ use super::{
 const WAL_BYTES_MAX: u64 = ESSENTIAL_JOURNAL_BYTES;
 /// The most that a transaction buffers of its pages, and of its journal.
 pub const TRANSACTION_BYTES_MAX: u64 = WAL_BYTES_MAX / 2;
-
-/// Another process polls for the lock, which this one cannot see. So after this long, the lock is released for [`PAUSE`].
-const BURST_DURATION_MAX: Duration = Duration::from_secs(2);
-/// SQLite's busy handler retries at least every 100 ms.
-const PAUSE: Duration = Duration::from_millis(110);
 
 /// A transaction in the WAL.
 pub struct Commit {
@@ -154,6 +149,7 @@ impl SharedFile {
 
         let mut state = self.state.lock();
         state.wal_file = Some(wal.file.clone());
+        state.turns.lock(Instant::now());
         state.may_have_journal = false;
         Ok(wal)
     }
@@ -227,7 +223,6 @@ impl SharedFile {
 
     /// Runs until the WAL for which `is_current` holds has been closed.
     fn checkpoint_when_idle(&self, is_current: impl Fn(&Option<Wal>) -> bool) {
-        let started_at = Instant::now();
         loop {
             thread::sleep(RETENTION);
             let mut slot = self.wal.lock();
@@ -235,19 +230,18 @@ impl SharedFile {
                 return;
             }
 
+            let now = Instant::now();
             let state = self.state.lock();
-            let is_busy = state.is_flushing || state.last_flush.is_some_and(|at| at.elapsed() < RETENTION);
-            drop(state);
-            if is_busy && started_at.elapsed() < BURST_DURATION_MAX {
-                continue;
+            let is_busy = state.is_flushing
+                || !state.pending.is_empty()
+                || state.file_lock.is_reserved()
+                || state.last_flush.is_some_and(|at| now < at + RETENTION);
+            if !is_busy || state.turns.is_over(now) {
+                drop(state);
+                // After a failure, the next connection recovers the WAL.
+                let _ = self.close_wal(&mut slot);
+                return;
             }
-
-            // The pause begins before the checkpoint too, or the next writer would start a WAL at once.
-            let pause = || self.state.lock().paused_until = is_busy.then(|| Instant::now() + PAUSE);
-            pause();
-            // After a failure, the next connection recovers the WAL.
-            let _ = self.close_wal(&mut slot);
-            return pause();
         }
     }
 
@@ -266,6 +260,7 @@ impl SharedFile {
             self.fail(&mut state, error);
         }
         state.wal_file = None;
+        state.turns.unlock(Instant::now());
         self.release_unused(&mut state);
         result
     }

@@ -54,23 +54,35 @@ pub fn busy() -> io::Error {
 }
 
 impl SharedFile {
-    pub fn lock_shared(&self, state: &mut State, reader: Reader) -> io::Result<()> {
+    pub fn lock_shared(self: &Arc<Self>, state: &mut State, reader: Reader, mode: CommitMode) -> io::Result<()> {
         let is_excluded = match reader {
-            Reader::Blocking => state.paused_until.is_some_and(|until| Instant::now() < until),
+            Reader::Blocking => state.turns.is_paused(Instant::now()),
             Reader::Inline => state.is_applying,
         };
         if is_excluded || state.writer.is_some() {
             return Err(busy());
         }
 
-        if state.file_lock.level() == Level::Unlocked {
-            state.file_lock.raise(&self.file, Level::Shared)?;
+        let was_locked = state.file_lock.level() > Level::Unlocked;
+        if !state.is_retained && state.wal_file.is_none() {
+            state.file_lock.admit_reader(&self.file)?;
+            state.is_retained = mode == CommitMode::Grouped && self.retain(state);
+        }
+        if !was_locked {
             self.detect_changes(state);
             state.may_have_journal = self.directory.has(JOURNAL);
             state.has_hot_wal = self.directory.has(WAL) && !self.is_in_wal_mode();
         }
         *state.readers(reader) += 1;
         Ok(())
+    }
+
+    /// Returns whether SHARED is kept for [`RETENTION`].
+    fn retain(self: &Arc<Self>, state: &mut State) -> bool {
+        // For a single read, waking the thread would cost more than it saves.
+        let now = Instant::now();
+        let is_frequent = state.last_admission.replace(now).is_some_and(|last| now < last + RETENTION);
+        is_frequent && RETAINED.as_ref().is_some_and(|queue| queue.send((now + RETENTION, self.clone())).is_ok())
     }
 
     pub fn lock_reserved(&self) -> io::Result<()> {
@@ -120,18 +132,10 @@ impl SharedFile {
         unreserved
     }
 
-    pub fn unlock_shared(self: &Arc<Self>, reader: Reader, mode: CommitMode) {
+    pub fn unlock_shared(&self, reader: Reader) {
         let mut state = self.state.lock();
         *state.readers(reader) -= 1;
         self.changed.notify_all();
-
-        if mode == CommitMode::Grouped && !state.is_retained && state.wal_file.is_none() {
-            // For a single read, waking the thread would cost more than it saves.
-            let now = Instant::now();
-            let is_frequent = state.last_unlock.replace(now).is_some_and(|last| now < last + RETENTION);
-            let enqueue = || RETAINED.as_ref().is_some_and(|queue| queue.send((now + RETENTION, self.clone())).is_ok());
-            state.is_retained = is_frequent && enqueue();
-        }
         self.release_unused(&mut state);
     }
 

@@ -6,6 +6,7 @@
 //!  SharedFile        the state of a file that the process's connections share
 //!     ├─ locks         SQLite's locks within the process; `file_lock` holds them against other processes
 //!     ├─ group_commit  appends buffered transactions to the `wal`, syncs them together and applies them
+//!     ├─ turns         pauses those commits for other processes
 //!     └─ directory     opens the database and its logs
 //! ```
 //!
@@ -25,6 +26,7 @@ mod shared;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod turns;
 mod vfs;
 mod wal;
 

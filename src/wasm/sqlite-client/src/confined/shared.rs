@@ -15,6 +15,7 @@ use super::{
     directory::Directory,
     file_lock::{FileLock, Level},
     group_commit::Commit,
+    turns::Turns,
     wal::Wal,
 };
 
@@ -46,12 +47,11 @@ pub struct State {
     pub inline_readers: usize,
     /// The level of the connection that holds more than SHARED.
     pub writer: Option<Level>,
-    /// When the latest grouped connection released its lock.
-    pub last_unlock: Option<Instant>,
+    /// When a grouped connection last had to lock the file.
+    pub last_admission: Option<Instant>,
     /// Whether SHARED is kept for the next reader.
     pub is_retained: bool,
-    /// Until this time, other processes have their turn.
-    pub paused_until: Option<Instant>,
+    pub turns: Turns,
 
     /// The WAL that this process is writing, for which it holds the exclusive lock.
     pub wal_file: Option<Arc<File>>,

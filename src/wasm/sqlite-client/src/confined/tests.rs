@@ -2,7 +2,6 @@ use std::{
     fs::{self, File},
     os::unix::fs::symlink,
     path::Path,
-    sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
 };
@@ -191,26 +190,42 @@ fn wal_is_not_replayed_into_a_database_that_has_replaced_its_own() {
 #[test]
 fn another_process_gets_the_lock_during_continuous_commits() {
     let dir = counter();
-    let is_done = AtomicBool::new(false);
-    let commits = thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            let file = open(dir.path());
-            let mut commits = 0;
-            while !is_done.load(Ordering::Relaxed) {
-                file.execute_batch(INCREMENT).unwrap();
-                file.sync().unwrap();
-                commits += 1;
-            }
-            commits
-        });
+    let file = open(dir.path());
+    let mut commits = 0;
+    let mut commit = || {
+        file.execute_batch(INCREMENT).unwrap();
+        file.sync().unwrap();
+        commits += 1;
+    };
 
-        let other = open_plain(dir.path());
-        while value(&other) < 100 {}
-        other.execute_batch("UPDATE t SET x = x + 1000000").unwrap();
-        is_done.store(true, Ordering::Relaxed);
-        writer.join().unwrap()
-    });
+    let other = open_plain(dir.path());
+    commit();
+    let other = thread::spawn(move || other.execute_batch("UPDATE t SET x = x + 1000000"));
+    while !other.is_finished() {
+        commit();
+    }
+
+    other.join().unwrap().unwrap();
     assert_eq!(value(&open_plain(dir.path())), commits + 1_000_000);
+}
+
+#[test]
+fn overlapping_reads_let_a_writer_of_another_process_go_first() {
+    let dir = counter();
+    let [first, second] = [(); 2].map(|()| try_open(dir.path(), CommitMode::Journal).unwrap());
+    let other = open_plain(dir.path());
+    for connection in [&*second, &other] {
+        connection.busy_timeout(Duration::ZERO).unwrap();
+    }
+
+    first.execute_batch("BEGIN; SELECT x FROM t").unwrap();
+    assert!(other.execute_batch(&format!("BEGIN; {INCREMENT}; COMMIT")).is_err());
+    let error = second.execute_batch("SELECT x FROM t").unwrap_err();
+    assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::DatabaseBusy));
+
+    first.execute_batch("COMMIT").unwrap();
+    other.execute_batch("COMMIT").unwrap();
+    assert_eq!(value(&second), 1);
 }
 
 #[test]

@@ -122,7 +122,7 @@ impl Transaction {
     fn begin(&self) -> io::Result<()> {
         let reader = if nonblocking::is_enabled() { Reader::Inline } else { Reader::Blocking };
         let mut state = self.shared.state.lock();
-        self.shared.lock_shared(&mut state, reader)?;
+        self.shared.lock_shared(&mut state, reader, self.mode)?;
         self.level.set(Level::Shared);
         self.reader.set(reader);
 
@@ -167,7 +167,7 @@ impl Transaction {
             tracing::warn!(%error, "failed to unlock a SQLite file");
         }
         if self.level.take() == Level::Shared {
-            self.shared.unlock_shared(self.reader.get(), self.mode);
+            self.shared.unlock_shared(self.reader.get());
         }
     }
 

@@ -15,7 +15,7 @@ use std::{
 };
 
 use rusqlite::ErrorCode;
-use sqlite_client::{Access, Database, has_other_databases};
+use sqlite_client::{Access, CommitMode, Database, has_other_databases};
 use tokio::{
     runtime::Handle,
     sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit},
@@ -251,7 +251,8 @@ impl Source {
         let is_local = rustix::fs::fstatfs(&dir).is_ok_and(|filesystem| !is_remote_filesystem(&filesystem));
 
         let is_reusable = self.is_for_guest && is_local;
-        let session = Session::open_file(&self.sqlite.host, dir, &file, is_reusable).map_err(explain)?;
+        let mode = if is_reusable { self.sqlite.commit_mode } else { CommitMode::Journal };
+        let session = Session::open_file(&self.sqlite.host, dir, &file, mode, is_reusable).map_err(explain)?;
 
         let write_lock = WRITE_LOCKS.get((stat.st_dev, stat.st_ino, file));
         Ok(OpenDatabase { session, shared: SharedDatabase::File { write_lock, is_local } })

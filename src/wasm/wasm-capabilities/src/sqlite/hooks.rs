@@ -1,13 +1,13 @@
 //! SQLite's progress, busy and commit handlers. They are installed once, and act on the [`Mode`] of the current thread.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use rusqlite::Connection;
@@ -23,6 +23,8 @@ const PROGRESS_INTERVAL: i32 = 1000;
 
 thread_local! {
     static MODE: RefCell<Option<Mode>> = const { RefCell::new(None) };
+    /// When the current wait for a lock began.
+    static BUSY_SINCE: Cell<Instant> = Cell::new(Instant::now());
 }
 
 /// The kind of thread that runs a statement.
@@ -103,7 +105,11 @@ fn should_retry(retries: i32) -> bool {
         Some(Mode::Blocking { cancelled, waits_for_locks: true, .. }) => !cancelled.load(Ordering::Relaxed),
         _ => false,
     });
-    let retry = may_wait && BUSY_INTERVAL * retries.unsigned_abs() < LOCK_TIMEOUT;
+    if retries == 0 {
+        BUSY_SINCE.set(Instant::now());
+    }
+
+    let retry = may_wait && BUSY_SINCE.get().elapsed() < LOCK_TIMEOUT;
     if retry {
         thread::sleep(BUSY_INTERVAL);
     }

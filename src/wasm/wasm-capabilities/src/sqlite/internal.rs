@@ -46,6 +46,7 @@ impl InternalDatabase {
             location,
             files: BTreeMap::new(),
             servers: BTreeMap::new(),
+            commit_mode: super::commit_mode(context),
             schema_dir: None,
             migrations: None,
             allowed: None,

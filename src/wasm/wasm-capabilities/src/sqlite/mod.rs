@@ -39,7 +39,7 @@ use pod_annotations::{
 };
 use rusqlite::ErrorCode;
 use spin_app::SqliteDatabase;
-use sqlite_client::migrations::MigrationError;
+use sqlite_client::{CommitMode, migrations::MigrationError};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 use wasmtime::component::Linker;
 
@@ -82,6 +82,8 @@ pub(crate) struct Sqlite {
     files: BTreeMap<String, (DataDir, String)>,
     /// The server of each database that a Spin runtime configuration places on one.
     servers: BTreeMap<String, Arc<libsql::Server>>,
+    /// The mode of the guest's connections to local files.
+    commit_mode: CommitMode,
     schema_dir: Option<PathBuf>,
     migrations: Option<Migrations>,
     /// `None` outside a Spin application, where every name is allowed.
@@ -109,6 +111,11 @@ impl Location {
         let Some(app) = app.or(context.workload) else { return Ok(Self::Unnamed(annotation)) };
         Cluster::new(context, app).map(Self::Cluster).map_err(|error| ConfigError::annotation(annotation, error))
     }
+}
+
+/// A sidecar that finds a WAL after a crash would stay in WAL mode, and so lock the guest out until it closes the file.
+fn commit_mode(context: &ContainerContext<'_>) -> CommitMode {
+    if context.may_have_linux_containers { CommitMode::Journal } else { CommitMode::Grouped }
 }
 
 /// The state that all components of a container share.
@@ -145,7 +152,10 @@ pub(crate) enum Error {
     NoWorkload(&'static str),
     #[error("failed to open the database directory: {0}")]
     OpenDir(io::Error),
-    #[error("failed to open the database: it must be a regular file in a writable directory, and not in WAL mode")]
+    #[error(
+        "failed to open the database: it must be a regular file in a writable directory, and not in WAL mode, which \
+         `sqlite3 FILE 'PRAGMA journal_mode = DELETE'` ends"
+    )]
     OpenFile,
     #[error("failed to read {}: {source}", .path.display())]
     ReadSchema { path: PathBuf, source: io::Error },
@@ -282,6 +292,7 @@ impl Capability for Sqlite {
             location,
             files,
             servers,
+            commit_mode: commit_mode(context),
             schema_dir: schema::mounted_dir(context, SQLITE_SCHEMA.key)?,
             migrations: Migrations::configure(context)?,
             allowed: context.spin.map(|spin| spin.sqlite_databases.clone()),

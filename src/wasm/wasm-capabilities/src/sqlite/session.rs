@@ -108,8 +108,13 @@ pub(super) struct Session {
 
 impl Session {
     /// Opens the database file `name` without reading it, so this never waits for a lock.
-    pub(super) fn open_file(host: &Arc<dyn Host>, dir: OwnedFd, name: &str, is_reusable: bool) -> Result<Self, Error> {
-        let mode = if is_reusable { CommitMode::Grouped } else { CommitMode::Journal };
+    pub(super) fn open_file(
+        host: &Arc<dyn Host>,
+        dir: OwnedFd,
+        name: &str,
+        mode: CommitMode,
+        is_reusable: bool,
+    ) -> Result<Self, Error> {
         Self::open(host, || Ok(Backend::File(SqliteFile::open(dir, name, host.disk_quota(), mode)?)), is_reusable)
     }
 

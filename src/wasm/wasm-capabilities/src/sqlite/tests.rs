@@ -174,6 +174,18 @@ async fn database_in_wal_mode_is_rejected_and_left_unchanged() {
 }
 
 #[tokio::test]
+async fn pod_with_linux_containers_writes_no_wal() {
+    let mut container = on_volume();
+    container.has_linux_containers = true;
+    // A commit would fail to create the WAL.
+    fs::create_dir(container.host.path("/data/default.db-wal")).expect("create dir");
+    let connection = open(&configure(&container)).await;
+
+    run(&connection, "CREATE TABLE t (x)").await;
+    assert_eq!(run(&connection, "INSERT INTO t VALUES (1) RETURNING x").await, "Integer(1)");
+}
+
+#[tokio::test]
 async fn long_error_message_is_truncated() {
     let container = temporary();
     let connection = open(&configure(&container)).await;
