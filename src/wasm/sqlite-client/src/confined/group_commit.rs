@@ -13,7 +13,7 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io,
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, MetadataExt},
     sync::{Arc, OnceLock},
     thread,
     time::Instant,
@@ -272,10 +272,7 @@ impl SharedFile {
 
     /// Replays and deletes a hot WAL, for the holder of the exclusive lock. The arguments are as for [`Self::append`].
     pub fn recover(&self, file: &File, quota: &DiskQuota) -> io::Result<()> {
-        if self.directory.has(WAL) {
-            let wal = self.directory.open(WAL, OFlags::RDWR)?;
-            file_lock::lock_wal(&wal)?;
-
+        if let Some(wal) = self.open_hot_wal()? {
             // The WAL of an empty file is left from a database that was deleted.
             if file.metadata()?.len() > 0 {
                 // The writer may have been killed before its sync.
@@ -290,5 +287,15 @@ impl SharedFile {
         state.has_hot_wal = false;
         state.epoch += 1;
         Ok(())
+    }
+
+    /// Returns `None` if the WAL's writer was still running, and has deleted it by now.
+    fn open_hot_wal(&self) -> io::Result<Option<File>> {
+        let wal = match self.directory.open(WAL, OFlags::RDWR) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            wal => wal?,
+        };
+        file_lock::lock_wal(&wal)?;
+        Ok((wal.metadata()?.nlink() > 0).then_some(wal))
     }
 }
