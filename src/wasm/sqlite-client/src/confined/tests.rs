@@ -262,7 +262,14 @@ fn random_transactions_match_a_database_in_memory() {
             let [writer, reader] = [(); 2].map(|()| connections[random.random_range(0..connections.len())]);
             writer.execute_batch(&sql).unwrap_or_else(|error| panic!("seed {seed}: {sql}: {error}"));
             model.execute_batch(&sql).unwrap();
+
+            // The connections of this process also read pending commits, whereas another process needs their flush.
+            let sync = || files.iter().for_each(|file| file.sync().unwrap());
+            if std::ptr::eq(reader, &plain) {
+                sync();
+            }
             assert_eq!(content(reader), content(&model), "seed {seed}: {sql}");
+            sync();
         }
         let integrity: String = plain.query_row("PRAGMA integrity_check", [], |row| row.get(0)).unwrap();
         assert_eq!(integrity, "ok", "seed {seed}");
