@@ -98,10 +98,11 @@ impl Filesystem {
 
     /// Returns the container's shares after the allocation.
     fn check(&self, request: Request<'_>, mut space: Space, mut shares: Shares) -> Result<Shares, OverBudget> {
+        // An endless writer stops at the next higher reserve. A journal counts too, because its deletion is credited.
+        let step = self.budget.reserve(Writer::Image, space) - self.budget.reserve(Writer::PodData, space);
+        shares.bytes = shares.bytes.after(request.bytes, space.available, step);
+
         if matches!(request.purpose, Purpose::Data | Purpose::Database) {
-            // An endless writer stops at the next higher reserve.
-            let step = self.budget.reserve(Writer::Image, space) - self.budget.reserve(Writer::PodData, space);
-            shares.bytes = shares.bytes.after(request.bytes, space.available, step);
             space.available = space.available.saturating_sub(shares.bytes.margin);
 
             if request.needs_inode {
