@@ -71,6 +71,7 @@ pub fn is_hidden(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
-fn is_skipped(path: &Path) -> bool {
+/// Whether a `.skip` file disables the file at `path`.
+pub fn is_skipped(path: &Path) -> bool {
     path.with_added_extension(SKIP_EXTENSION).symlink_metadata().is_ok()
 }

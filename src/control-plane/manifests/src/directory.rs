@@ -86,6 +86,12 @@ pub fn scan(dir: &Path, files: &FsWatch) -> Scan {
 impl Scan {
     fn add_file(&mut self, path: &Path, hasher: &mut Sha256) -> Result<(), ReadError> {
         let text = read(path)?;
+        // The `.skip` file may have appeared since the listing, and the text may be an edit that it is meant to hold back.
+        if manifest_file::directory::is_skipped(path) {
+            self.skipped.push(path.to_owned());
+            return Ok(());
+        }
+
         hasher.update(format!("{path:?}{}:", text.len()));
         hasher.update(&text);
 
@@ -182,6 +188,19 @@ mod tests {
         for root in ["missing", "b.yaml"] {
             assert_eq!(complete_scan(&path(root), &files).errors.len(), 1, "{root}");
         }
+    }
+
+    #[test]
+    fn file_that_is_disabled_after_the_listing_is_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("a.yaml");
+        fs::write(&file, config_map("a")).unwrap();
+        fs::write(dir.path().join("a.yaml.skip"), "").unwrap();
+
+        let mut scan = Scan::default();
+        scan.add_file(&file, &mut Sha256::new()).unwrap();
+        assert!(scan.manifests.is_empty());
+        assert_eq!(scan.skipped, [file]);
     }
 
     #[tokio::test]
