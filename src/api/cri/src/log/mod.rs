@@ -31,6 +31,7 @@ use std::{
 use component_base::SharedClock;
 use file::LogFile;
 pub use link::Link;
+use memchr::{memchr, memrchr};
 use parking_lot::Mutex;
 pub use storage::{Create, LocalStorage, Storage, create};
 
@@ -124,8 +125,9 @@ impl Line {
     /// Records which entries of a write were stored and which were dropped.
     fn record(&mut self, stored: &[u8], dropped: &[u8], prefix: &str) {
         let ends_with_partial = |entries: &[u8]| {
-            let last = entries.rsplit(|byte| *byte == b'\n').nth(1)?;
-            Some(last.get(prefix.len()) == Some(&PARTIAL))
+            let entries = entries.strip_suffix(b"\n")?;
+            let last_start = memrchr(b'\n', entries).map_or(0, |end| end + 1);
+            Some(entries.get(last_start + prefix.len()) == Some(&PARTIAL))
         };
         self.is_open = ends_with_partial(stored).unwrap_or(self.is_open);
         self.follows_gap = !dropped.is_empty();
@@ -192,7 +194,7 @@ impl CriLog {
     }
 
     /// Appends container output. An unterminated line is buffered until its newline arrives.
-    pub fn write(&self, stream: Stream, bytes: &[u8]) {
+    pub fn write(&self, stream: Stream, mut bytes: &[u8]) {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
         if inner.file.is_none() {
@@ -201,11 +203,11 @@ impl CriLog {
 
         let prefix = self.prefix(stream);
         let line = &mut inner.lines[stream as usize];
-        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let (mut text, is_terminated) = match piece.strip_suffix(b"\n") {
-                Some(text) => (text, true),
-                None => (piece, false),
-            };
+        while !bytes.is_empty() {
+            let end = memchr(b'\n', bytes);
+            let mut text = &bytes[..end.unwrap_or(bytes.len())];
+            bytes = end.map_or(&[], |end| &bytes[end + 1..]);
+
             while line.text.len() + text.len() > LINE_BYTES_MAX {
                 let (part, rest) = text.split_at(LINE_BYTES_MAX - line.text.len());
                 line.text.extend_from_slice(part);
@@ -214,7 +216,7 @@ impl CriLog {
             }
 
             line.text.extend_from_slice(text);
-            if is_terminated {
+            if end.is_some() {
                 line.end_entry(&mut inner.out, &prefix, FULL);
             }
         }
@@ -245,7 +247,7 @@ impl CriLog {
 
     /// Returns the start of an entry, up to its tag.
     fn prefix(&self, stream: Stream) -> String {
-        format!("{} {} ", self.clock.now().strftime("%Y-%m-%dT%H:%M:%S%.9fZ"), stream.name())
+        format!("{:.9} {} ", self.clock.now(), stream.name())
     }
 
     fn flush(&self, inner: &mut Inner, stream: Stream, prefix: &str) {
