@@ -15,6 +15,8 @@ pub mod mirror;
 pub mod path;
 pub mod pid_file;
 pub mod repairs;
+#[cfg(target_os = "linux")]
+pub mod sqlite_locks;
 pub mod state_files;
 pub mod text;
 #[cfg(target_os = "linux")]

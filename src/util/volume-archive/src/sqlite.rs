@@ -18,7 +18,6 @@
 use std::{
     fs::File,
     io::{self, Read, Seek},
-    ops::Range,
     os::unix::fs::{FileExt, MetadataExt},
     path::PathBuf,
     thread,
@@ -28,11 +27,7 @@ use std::{
 use fs_utils::{
     disk_budget::{DiskBudget, Writer},
     filesystem::Space,
-};
-use nix::{
-    errno::Errno,
-    fcntl::{FcntlArg, fcntl},
-    libc,
+    sqlite_locks::{self, ByteRange, Lock, SHARED},
 };
 use rustix::fs::{Mode, OFlags};
 
@@ -52,10 +47,8 @@ const WAL_VERSION: u8 = 2;
 const GENERATION_OFFSET: u64 = 12;
 type Generation = [u8; 12];
 
-/// SQLite's SHARED lock on the database.
-const SHARED_LOCK: Range<libc::off_t> = 0x4000_0002..0x4000_0200;
 /// The first read lock on the WAL index. A checkpoint needs it exclusively to write to the database.
-const WAL_READ_LOCK: Range<libc::off_t> = 123..124;
+const WAL_READ_LOCK: ByteRange = 123..124;
 
 /// Limits the wait for a lock, because a blocking one has no timeout, and the time in which a torn copy is repeated.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -122,12 +115,12 @@ impl Database<'_> {
     fn lock(&self, mode: JournalMode) -> io::Result<Option<File>> {
         if matches!(mode, JournalMode::Rollback) {
             // Validation is no substitute, because the holder of the lock may have its journal in memory.
-            let is_locked = lock_shared(&self.file, SHARED_LOCK, TIMEOUT)?;
+            let is_locked = lock_shared(&self.file, SHARED, TIMEOUT)?;
             return if is_locked { Ok(None) } else { Err(io::ErrorKind::TimedOut.into()) };
         }
 
         // This keeps the last connection from checkpointing and deleting the WAL. In exclusive mode, waiting would be futile.
-        lock_shared(&self.file, SHARED_LOCK, Duration::ZERO)?;
+        lock_shared(&self.file, SHARED, Duration::ZERO)?;
         let Some(index) = self.companion(WAL_INDEX)? else { return Ok(None) };
         let index = index.open()?;
         lock_shared(&index, WAL_READ_LOCK, TIMEOUT)?;
@@ -190,24 +183,15 @@ impl Database<'_> {
     }
 }
 
-/// Returns false on a timeout. Unlike a POSIX lock, an open file description lock survives when this process closes another
-/// descriptor of the file.
-fn lock_shared(file: &File, range: Range<libc::off_t>, timeout: Duration) -> io::Result<bool> {
-    let lock = libc::flock {
-        l_type: libc::F_RDLCK as _,
-        l_whence: libc::SEEK_SET as _,
-        l_start: range.start,
-        l_len: range.end - range.start,
-        l_pid: 0,
-    };
-
+/// Returns false on a timeout.
+fn lock_shared(file: &File, range: ByteRange, timeout: Duration) -> io::Result<bool> {
     let started_at = Instant::now();
     loop {
-        match fcntl(file, FcntlArg::F_OFD_SETLK(&lock)) {
-            Ok(_) => return Ok(true),
-            Err(Errno::EAGAIN) if started_at.elapsed() < timeout => thread::sleep(RETRY_INTERVAL),
-            Err(Errno::EAGAIN) => return Ok(false),
-            Err(errno) => return Err(errno.into()),
+        match sqlite_locks::set(file, Lock::Read, range.clone()) {
+            Ok(()) => return Ok(true),
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+            Err(_) if started_at.elapsed() >= timeout => return Ok(false),
+            Err(_) => thread::sleep(RETRY_INTERVAL),
         }
     }
 }

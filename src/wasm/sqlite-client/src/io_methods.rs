@@ -3,7 +3,7 @@
 use std::{
     ffi::{c_char, c_int, c_void},
     marker::PhantomData,
-    slice,
+    ptr, slice,
 };
 
 use rusqlite::ffi;
@@ -63,13 +63,22 @@ struct OpenFile<F> {
     file: Box<F>,
 }
 
-/// The `szOsFile` of a VFS.
-pub(crate) const OPEN_FILE_BYTES: c_int = size_of::<OpenFile<()>>() as c_int;
+/// Returns the fields that every VFS of this crate shares. The time and randomness come from SQLite's default VFS.
+pub(crate) fn base_vfs() -> ffi::sqlite3_vfs {
+    // SAFETY: SQLite returns null or a pointer to a static VFS.
+    let default = *unsafe { ffi::sqlite3_vfs_find(ptr::null()).as_ref() }.expect("SQLite has a default VFS");
+    ffi::sqlite3_vfs {
+        szOsFile: size_of::<OpenFile<()>>() as c_int,
+        pNext: ptr::null_mut(),
+        xFullPathname: Some(copy_name),
+        ..default
+    }
+}
 
 /// Completes a successful `xOpen`.
 ///
 /// # Safety
-/// `target` must be the argument of that call, for a VFS with [`OPEN_FILE_BYTES`].
+/// `target` must be the argument of that call, for a VFS made from [`base_vfs`].
 pub(crate) unsafe fn initialize<F: VfsFile>(target: *mut ffi::sqlite3_file, file: F) {
     let base = ffi::sqlite3_file { pMethods: Methods::<F>::TABLE };
     // SAFETY: SQLite passes `szOsFile` writable bytes with pointer alignment.
@@ -88,12 +97,7 @@ pub(crate) fn status(result: Result<(), Code>) -> Code {
 }
 
 /// An `xFullPathname` for a VFS that does not use names as paths.
-pub(crate) unsafe extern "C" fn copy_name(
-    _: *mut ffi::sqlite3_vfs,
-    name: *const c_char,
-    len: c_int,
-    out: *mut c_char,
-) -> Code {
+unsafe extern "C" fn copy_name(_: *mut ffi::sqlite3_vfs, name: *const c_char, len: c_int, out: *mut c_char) -> Code {
     // SAFETY: SQLite passes a C string and a separate buffer of `len` bytes.
     unsafe { ffi::sqlite3_snprintf(len, out, c"%s".as_ptr(), name) };
     ffi::SQLITE_OK

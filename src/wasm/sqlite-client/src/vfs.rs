@@ -28,18 +28,12 @@ struct ClusterFile {
 pub(crate) fn register() -> &'static CStr {
     static REGISTERED: Once = Once::new();
     REGISTERED.call_once(|| {
-        // SAFETY: SQLite returns null or a pointer to a static VFS.
-        let default = *unsafe { ffi::sqlite3_vfs_find(ptr::null()).as_ref() }.expect("SQLite has a default VFS");
-        // The default one provides the time and randomness.
         let vfs = Box::leak(Box::new(ffi::sqlite3_vfs {
-            szOsFile: io_methods::OPEN_FILE_BYTES,
-            pNext: ptr::null_mut(),
             zName: NAME.as_ptr(),
             xOpen: Some(open),
             xDelete: Some(delete),
             xAccess: Some(access),
-            xFullPathname: Some(io_methods::copy_name),
-            ..default
+            ..io_methods::base_vfs()
         }));
         // SAFETY: The VFS and its name live forever. If this fails, opening a database reports "no such vfs".
         unsafe { ffi::sqlite3_vfs_register(vfs, 0) };

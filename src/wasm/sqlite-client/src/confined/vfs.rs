@@ -31,17 +31,11 @@ unsafe impl Send for Vfs {}
 
 impl Vfs {
     pub fn register(transaction: Transaction) -> Self {
-        // SAFETY: SQLite returns null or a pointer to a static VFS.
-        let default = *unsafe { ffi::sqlite3_vfs_find(ptr::null()).as_ref() }.expect("SQLite has a default VFS");
-        // The default one provides the time and randomness.
         let base = ffi::sqlite3_vfs {
-            szOsFile: io_methods::OPEN_FILE_BYTES,
-            pNext: ptr::null_mut(),
             xOpen: Some(open),
             xDelete: Some(delete),
             xAccess: Some(access),
-            xFullPathname: Some(io_methods::copy_name),
-            ..default
+            ..io_methods::base_vfs()
         };
 
         let registration = Box::leak(Box::new(Registration { base, name: CString::default(), transaction }));
