@@ -6,18 +6,13 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
-use sqlite_proto::{PAGE_BYTES, PART_PAGES_MAX, Page, page_count};
+use sqlite_proto::{PAGE_BYTES, Page, page_count};
 use tokio::runtime::Handle;
 
-use crate::{Access, Error, WriteLock, nonblocking, page_buffer::PageBuffer, tenure::Stamp};
+use crate::{Access, Error, WriteLock, nonblocking, page_buffer::PageBuffer, readahead::Readahead, tenure::Stamp};
 
 /// The offset of the schema cookie in SQLite's header.
 pub(crate) const SCHEMA_COOKIE: usize = 40;
-/// A file of up to this many pages is likely to fit into the cache.
-const SMALL_FILE_PAGES: u32 = 4096;
-/// A transaction that has missed the cache more often than a point read does fetches a small file in blocks.
-const POINT_READ_MISSES: u32 = 4;
-const BLOCK_PAGES: u32 = 64;
 
 /// A failed file operation.
 #[derive(Debug)]
@@ -45,10 +40,7 @@ pub(crate) struct File {
     size: u64,
     /// The number of the snapshot's pages that no truncation has removed.
     base_pages: u32,
-    /// The pages of the latest read from the servers. They also serve a snapshot that the shared cache has left behind.
-    readahead: Vec<Page>,
-    /// The number of reads from the servers in this transaction.
-    misses: u32,
+    readahead: Readahead,
     /// The content of SQLite's own page cache, if that is known.
     sqlite_stamp: Option<Stamp>,
     /// Whether the connection has a temporary or attached database, which a failed group would not roll back.
@@ -64,8 +56,7 @@ impl File {
 
     pub fn set_access(&mut self, access: Option<(Access, Handle)>) {
         (self.access, self.runtime) = access.unzip();
-        self.readahead = Vec::new();
-        self.misses = 0;
+        self.readahead = Readahead::default();
         self.discard();
     }
 
@@ -163,7 +154,7 @@ impl File {
         }
 
         self.sqlite_stamp = (!is_recreated).then_some(lock.view.stamp);
-        self.readahead = Vec::new();
+        self.readahead = Readahead::default();
         self.discard();
         Ok(())
     }
@@ -189,32 +180,14 @@ impl File {
             lock.refresh();
         }
 
-        let snapshot = access.snapshot();
-        let first_ahead = self.readahead.first().map_or(0, |page| page.number);
-        let ahead = number.checked_sub(first_ahead).and_then(|index| self.readahead.get(index as usize));
-        if let Some(data) = ahead.map(|page| page.data.clone()).or_else(|| snapshot.cached_page(number)) {
+        if let Some(data) = self.readahead.get(number).or_else(|| access.snapshot().cached_page(number)) {
             return Ok(Some(data));
         }
         if nonblocking::is_enabled() {
             return Err(FileError::WouldBlock);
         }
 
-        // A scan's pages mostly ascend, but skip those of other tables and indexes. The window doubles while it continues.
-        let window = u32::try_from(self.readahead.len()).unwrap_or(PART_PAGES_MAX);
-        let is_scan = (first_ahead + window..=first_ahead + 2 * window).contains(&number);
-        self.misses += 1;
-        let pages = if self.misses > POINT_READ_MISSES && self.base_pages <= SMALL_FILE_PAGES {
-            let first = number - number % BLOCK_PAGES;
-            first..first + BLOCK_PAGES
-        } else if is_scan {
-            number..number + (2 * window).clamp(1, PART_PAGES_MAX)
-        } else {
-            number..number + 1
-        };
-
-        self.readahead = runtime.block_on(snapshot.read(pages.start, pages.end - pages.start))?;
-        snapshot.cache(&self.readahead);
-        Ok(self.readahead.get((number - pages.start) as usize).map(|page| page.data.clone()))
+        Ok(runtime.block_on(self.readahead.fetch(access, number))?)
     }
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //!  Connection    a SQLite connection, whose caller provides a snapshot or the write lock before each transaction
 //!     ├─ vfs         SQLite's file interface; it commits in the second phase of SQLite's commit
-//!     └─ file        a snapshot, overlaid with the pages that the transaction has written
+//!     └─ file        a snapshot, overlaid with the pages that the transaction has written; `readahead` fetches the others
 //!  Database      shared by a process's connections to one database
 //!     ├─ cache       the pages of the latest known version
 //!     ├─ write       a transaction's turn with the write lock, and commits of its own
@@ -35,6 +35,7 @@ mod math;
 pub mod migrations;
 mod nonblocking;
 mod page_buffer;
+mod readahead;
 mod rpc;
 pub mod schema_record;
 pub mod splitter;

@@ -461,6 +461,30 @@ fn scan_of_a_large_file_reads_ahead_and_a_point_read_does_not() {
 }
 
 #[test]
+fn long_scan_has_several_reads_in_flight() {
+    let cluster = Cluster::start(Limits::default());
+    cluster.connect(&cluster.node()).run(
+        "CREATE TABLE t AS WITH RECURSIVE ids(id) AS (VALUES (1) UNION SELECT id + 1 FROM ids LIMIT 4200)
+         SELECT id, zeroblob(3000) AS x FROM ids",
+    );
+
+    // No read of many pages in the second half is delivered until another one has been sent.
+    let gate = Arc::new(Semaphore::new(0));
+    let late_reads = AtomicUsize::new(0);
+    let guest = cluster.connect(&cluster.node_with(move |call| match call {
+        Call::Read(read) if read.first > 2000 && read.count > 1 => {
+            if late_reads.fetch_add(1, Ordering::Relaxed) == 1 {
+                gate.add_permits(4200);
+            }
+            Delivery::HoldRequest(gate.clone())
+        }
+        _ => Delivery::Normal,
+    }));
+
+    assert_eq!(guest.number("SELECT sum(id) FROM t"), 4200 * 4201 / 2);
+}
+
+#[test]
 fn copy_of_an_expired_snapshot_is_completed_by_a_replacement() {
     let cluster = Cluster::start(Limits::default());
     let has_expired = Arc::new(AtomicUsize::new(0));

@@ -3,9 +3,10 @@
 use std::{path::Path, sync::Arc};
 
 use cli_base::{CliError, output::print_hint, platform::FileExt};
+use futures::TryStreamExt;
 use rollout::database::LOCK_TIMEOUT;
 use sqlite_client::{Database, Error, Snapshot};
-use sqlite_proto::{PAGE_BYTES, PART_PAGES_MAX, page_count};
+use sqlite_proto::PAGE_BYTES;
 
 use super::{SqlError, progress_bar};
 use crate::{ClientError, export_file::ExportFile};
@@ -36,8 +37,9 @@ async fn write(database: &Arc<Database>, out: &ExportFile) -> Result<u64, SqlErr
 
 async fn write_snapshot(snapshot: &Snapshot, out: &ExportFile) -> Result<u64, SqlError> {
     let progress = progress_bar(snapshot.size());
-    for first in (0..page_count(snapshot.size())).step_by(PART_PAGES_MAX as usize) {
-        for page in snapshot.read(first, PART_PAGES_MAX).await? {
+    let mut blocks = snapshot.scan(0);
+    while let Some(block) = blocks.try_next().await? {
+        for page in block {
             out.file().write_all_at(&page.data, u64::from(page.number) * PAGE_BYTES as u64)?;
             progress.inc(PAGE_BYTES as u64);
         }
@@ -61,7 +63,7 @@ mod tests {
 
     use super::*;
 
-    /// Version 1 expires after its first part, and the shorter version 2 is the one that the lock is granted at. The
+    /// Version 1 expires after its first block, and the shorter version 2 is the one that the lock is granted at. The
     /// content of a page is its version.
     fn reply(request: Bytes) -> Reply {
         let head = |version, size| Reply::Head(Head { version, size, ..Head::default() });
