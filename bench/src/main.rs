@@ -25,7 +25,9 @@
 //! | API creates | Raft's threads take a quarter of the CPU. Allocating, copying and comparing take a fifth | A typed handler for each kind instead of one for JSON trees, and so a larger binary |
 //! | Concurrent SQLite commits | HTTP and a new instance, and then encrypting and storing each changed page in the Raft log and the keyspace | Replicating the changed bytes instead of whole pages |
 //! | Bytes written by an import | Each page is in the Raft log and the keyspace, and each of those passes through RocksDB's WAL, a flush and compactions | Blob files, which the scrubber, erasure and snapshots do not support |
-//! | Sequential key-value writes | CPU in Raft, the agent's relay and the API's handler chain | A second path to the store, with its own authorization |
+//! | Time of an import or a blob write | Copies of each part, and a page fault for each 4 KiB of them, because a server's allocator returns large buffers to the kernel at once | Buffers that the Raft log and RocksDB reuse, or a heap that fragments |
+//! | A scan with `coracle sql` | The server looks up and decrypts each page, and sends it over TLS | Running SQL in the servers |
+//! | Sequential key-value writes, and uncached reads | CPU in Raft, the agent's relay and the API's handler chain | A second path to the store, with its own authorization |
 
 mod agent;
 mod api;
