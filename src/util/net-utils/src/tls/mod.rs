@@ -31,7 +31,7 @@ use sha2::{Digest, Sha256};
 
 use self::{time::ProcessTime, trust::PROVIDER};
 pub use self::{
-    time::ignoring_validity_period,
+    time::{ignoring_not_before, ignoring_validity_period},
     trust::{TrustBundle, TrustError},
     verifier::{CertificateCheck, ServerCertificate, server_verifier},
 };

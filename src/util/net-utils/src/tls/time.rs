@@ -33,19 +33,27 @@ pub(super) fn report_skew(error: &rustls::Error) {
 
 /// Wraps `check` so that it checks everything but the validity period, for a client that does not know the time yet.
 pub fn ignoring_validity_period(check: Arc<dyn CertificateCheck>) -> Arc<dyn ServerCertVerifier> {
-    server_verifier(Arc::new(AtNotBefore(check)))
+    server_verifier(Arc::new(AtOtherTime { check, time: |_, not_before| not_before }))
 }
 
-/// Verifies each certificate as of the start of its validity period.
-#[derive(Debug)]
-struct AtNotBefore(Arc<dyn CertificateCheck>);
+/// Wraps `check` so that it accepts a certificate that is not valid yet, for a client whose clock may be behind.
+pub fn ignoring_not_before(check: Arc<dyn CertificateCheck>) -> Arc<dyn ServerCertVerifier> {
+    server_verifier(Arc::new(AtOtherTime { check, time: Ord::max }))
+}
 
-impl CertificateCheck for AtNotBefore {
+#[derive(Debug)]
+struct AtOtherTime {
+    check: Arc<dyn CertificateCheck>,
+    /// Returns the time of the verification, given the current time and the start of the validity period.
+    time: fn(UnixTime, UnixTime) -> UnixTime,
+}
+
+impl CertificateCheck for AtOtherTime {
     fn check(&self, server: ServerCertificate<'_>) -> Result<ServerCertVerified, rustls::Error> {
         let (_, certificate) =
             X509Certificate::from_der(server.end_entity).map_err(|_| CertificateError::BadEncoding)?;
         let not_before = unix_time(certificate.validity().not_before.timestamp());
-        self.0.check(ServerCertificate { now: not_before, ..server })
+        self.check.check(ServerCertificate { now: (self.time)(server.now, not_before), ..server })
     }
 }
 
