@@ -13,6 +13,9 @@ use crate::{
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Selects the entry of an index for an architecture, like [`platform::baseline`].
+type SelectEntry = for<'a> fn(&'a [Descriptor], &str) -> Option<&'a Descriptor>;
+
 /// An image of a remote registry. Each method tries the registry's mirrors first.
 pub struct RemoteImage {
     reference: Reference,
@@ -44,14 +47,14 @@ impl RemoteImage {
         .await
     }
 
-    /// Downloads the image for `linux/ARCHITECTURE` into `dir`. The result has one manifest.
+    /// Downloads the image that `select` picks for `architecture` into `dir`. The result has one manifest.
     ///
     /// # Errors
     /// Fails if no registry serves the image, an index lacks the platform, or a digest does not match.
-    pub async fn download(&self, architecture: &str, dir: &Path) -> Result<Payload, ImageError> {
+    pub async fn download(&self, select: SelectEntry, architecture: &str, dir: &Path) -> Result<Payload, ImageError> {
         let blobs = Blobs::open(dir)?;
         self.with_any_client(async |client| {
-            let manifest = self.platform_manifest(client, architecture).await?;
+            let manifest = self.platform_manifest(client, select, architecture).await?;
 
             let mut files = BTreeMap::new();
             for blob in manifest.blobs() {
@@ -80,7 +83,12 @@ impl RemoteImage {
         Err(first_error.unwrap_or_else(|| ImageError::Absent { image: self.reference.to_string() }))
     }
 
-    async fn platform_manifest(&self, client: &Repository, architecture: &str) -> Result<Document, ImageError> {
+    async fn platform_manifest(
+        &self,
+        client: &Repository,
+        select: SelectEntry,
+        architecture: &str,
+    ) -> Result<Document, ImageError> {
         let unusable = |problem| ImageError::Layout { image: self.reference.to_string(), problem };
 
         let mut reference = self.reference.digest_or_tag().to_owned();
@@ -90,7 +98,7 @@ impl RemoteImage {
                 return Ok(manifest);
             }
 
-            let Some(entry) = platform::baseline(&manifest.manifests, architecture) else {
+            let Some(entry) = select(&manifest.manifests, architecture) else {
                 let available = platform::available(&manifest.manifests);
                 return Err(unusable(format!("built for {available}, and not linux/{architecture}")));
             };

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod channel;
 mod client;
 mod digest;
 mod manifest;

@@ -90,6 +90,12 @@ pub fn for_host(entries: &[Descriptor]) -> Option<&Descriptor> {
     entries.iter().find(|entry| is_wasm(entry)).or_else(linux).or_else(unspecified)
 }
 
+/// Selects the entry that every host of `architecture` can run, with the preferences of [`for_host`].
+pub fn for_architecture<'a>(entries: &'a [Descriptor], architecture: &str) -> Option<&'a Descriptor> {
+    let unspecified = || entries.iter().find(|entry| entry.platform.is_none());
+    entries.iter().find(|entry| is_wasm(entry)).or_else(|| baseline(entries, architecture)).or_else(unspecified)
+}
+
 /// Selects the Linux entry that every host of `architecture` can run.
 pub fn baseline<'a>(entries: &'a [Descriptor], architecture: &str) -> Option<&'a Descriptor> {
     let wanted = Platform::linux(architecture);
@@ -222,6 +228,8 @@ mod tests {
         let all = entries(&["windows/amd64", "linux/amd64/v3", "linux/x86_64", "linux/arm64", "wasip1/wasm32"]);
 
         assert_eq!(baseline(&all, "amd64").unwrap().media_type, "linux/x86_64");
+        assert_eq!(for_architecture(&all, "amd64").unwrap().media_type, "wasip1/wasm32");
+        assert_eq!(for_architecture(&all[..4], "arm64").unwrap().media_type, "linux/arm64");
         assert!(all.iter().map(|entry| may_run_on(entry, &["amd64".to_owned()])).eq([false, true, true, false, true]));
     }
 

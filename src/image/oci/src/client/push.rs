@@ -66,6 +66,11 @@ impl Repository {
         self.put(&format!("{reference}?sparse=true"), manifest).await
     }
 
+    /// Deletes a blob that none of the repository's manifests uses.
+    pub async fn delete_blob(&self, digest: Digest) -> Result<(), Error> {
+        self.client.send(Request::delete(self.blob_path(digest)), Bytes::new()).await.map(drop)
+    }
+
     /// Deletes a tag, or a manifest with all its tags.
     pub async fn delete(&self, reference: &str) -> Result<(), Error> {
         self.client.send(Request::delete(self.manifest_path(reference)), Bytes::new()).await.map(drop)

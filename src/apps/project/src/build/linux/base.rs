@@ -51,7 +51,7 @@ pub async fn download(pinned: &str, architecture: &str, cache: &Cache, reporter:
     let (name, digest) = pinned.split_once('@').unwrap_or((pinned, pinned));
     let fill = async |dir: &Path| {
         reporter.report(Progress::Downloading { image: name.to_owned(), architecture: architecture.to_owned() });
-        let image = remote(pinned)?.download(architecture, dir).await;
+        let image = remote(pinned)?.download(oci::platform::baseline, architecture, dir).await;
         let manifest = image.map_err(|error| BuildError::BaseImage(Box::new(error)))?.root;
         fs::write(dir.join(MANIFEST_FILE), manifest.content).map_err(Error::file(dir))
     };

@@ -65,7 +65,8 @@ async fn base_image_download_is_retried_after_a_transient_response() {
 
     for fragment in ["/manifests/", "/blobs/"] {
         registry.respond_next(fragment, 1, "429 Too Many Requests", "", "");
-        let downloaded = image.download("amd64", dir().path()).await.expect("download succeeds");
+        let downloaded =
+            image.download(oci::platform::baseline, "amd64", dir().path()).await.expect("download succeeds");
         assert!(downloaded.blobs.contains_key(&Digest::of(MODULE)));
     }
 }
