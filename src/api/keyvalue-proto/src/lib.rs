@@ -138,7 +138,7 @@ pub struct Operation {
     #[prost(string, tag = "2")]
     pub key: String,
     /// `None` if the sender is newer and used an unknown action.
-    #[prost(oneof = "Action", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "Action", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub action: Option<Action>,
 }
 
@@ -172,7 +172,9 @@ impl Operation {
             Some(Action::Swap(Swap { expected, value })) => {
                 check_length("value", value.len().max(expected.as_ref().map_or(0, Bytes::len)), VALUE_BYTES_MAX)
             }
-            Some(Action::List(List { after: Some(after) })) => check_length("cursor", after.len(), KEY_BYTES_MAX),
+            Some(Action::List(List { after: Some(after) }) | Action::ListBuckets(List { after: Some(after) })) => {
+                check_length("cursor", after.len(), KEY_BYTES_MAX)
+            }
             Some(_) => Ok(()),
         }
     }
@@ -239,9 +241,12 @@ pub enum Action {
     /// Returns [`Output::Boolean`]: whether the container that the key names as `POD/CONTAINER` is running on a Ready node.
     #[prost(message, tag = "11")]
     IsRunning(()),
+    /// Returns [`Output::Keys`] with the names of the buckets that have keys, and whose names start with [`Operation::bucket`].
+    #[prost(message, tag = "12")]
+    ListBuckets(List),
 }
 
-/// The arguments of [`Action::List`].
+/// The arguments of [`Action::List`] and [`Action::ListBuckets`].
 #[derive(Clone, PartialEq, Message)]
 pub struct List {
     /// The last key of the previous page.

@@ -82,6 +82,12 @@ pub(crate) fn bucket(uid: &str, bucket: &str) -> String {
     format!("{}{}:{bucket}/", entries(uid), bucket.len())
 }
 
+/// Returns the name of the bucket that has the entry `key`.
+pub(crate) fn bucket_of<'a>(uid: &str, key: &'a [u8]) -> Option<&'a str> {
+    let (length, rest) = str::from_utf8(key).ok()?.strip_prefix(&entries(uid))?.split_once(':')?;
+    rest.get(..length.parse().ok()?)
+}
+
 pub(crate) fn entry(uid: &str, bucket_name: &str, key: &str) -> Bytes {
     (bucket(uid, bucket_name) + key).into()
 }

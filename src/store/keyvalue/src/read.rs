@@ -80,6 +80,7 @@ pub(crate) fn read(
         }),
         Some(Action::Exists(())) => Ok((Output::Boolean(replica.keys(KeyRange::key(key()), 1)?.count > 0), 0)),
         Some(Action::List(list)) => list_keys(replica, &layout::bucket(uid, &operation.bucket), list),
+        Some(Action::ListBuckets(list)) => list_buckets(replica, uid, &operation.bucket, list),
         Some(Action::IsRunning(())) => {
             let is_running = service.containers.is_running(&request.namespace, &operation.key, objects)?;
             Ok((Output::Boolean(is_running), CONTAINER_COST))
@@ -99,4 +100,32 @@ fn list_keys(replica: &Replica, prefix: &str, list: &List) -> Result<(Output, u6
         found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned()).collect();
     let cost = found.count * SCAN_COST + keys.iter().map(|key| key.len() as u64).sum::<u64>();
     Ok((Output::Keys(KeyPage { keys, more: found.more }), cost))
+}
+
+/// Seeks from bucket to bucket. The layout sorts them by length first, so each length needs a seek to `prefix`.
+fn list_buckets(replica: &Replica, uid: &str, prefix: &str, list: &List) -> Result<(Output, u64), StoreError> {
+    let after = |bucket: &str| KeyRange::prefix(layout::bucket(uid, bucket)).end.unwrap_or_default();
+    let mut range = KeyRange::prefix(layout::entries(uid));
+    if let Some(bucket) = &list.after {
+        range.start = after(bucket);
+    }
+
+    let mut buckets = Vec::new();
+    let mut cost = 0;
+    while buckets.len() < PAGE_KEYS {
+        cost += KEY_COST;
+        let first = replica.keys(range.clone(), 1)?.kvs.pop();
+        let Some(bucket) = first.as_ref().and_then(|entry| layout::bucket_of(uid, &entry.key)) else { break };
+
+        range.start = if bucket.starts_with(prefix) {
+            buckets.push(bucket.to_owned());
+            after(bucket)
+        } else if bucket.len() >= prefix.len() && bucket < prefix {
+            format!("{}{}:{prefix}", layout::entries(uid), bucket.len()).into()
+        } else {
+            // The semicolon follows the colon.
+            format!("{}{};", layout::entries(uid), bucket.len()).into()
+        };
+    }
+    Ok((Output::Keys(KeyPage { more: buckets.len() == PAGE_KEYS, keys: buckets }), cost))
 }

@@ -112,7 +112,7 @@ fn outcome_without_entries(operation: &Operation) -> Option<Outcome> {
     let output = match operation.action.as_ref()? {
         Action::Get(()) => Output::Empty(()),
         Action::Exists(()) => Output::Boolean(false),
-        Action::List(_) => Output::Keys(KeyPage::default()),
+        Action::List(_) | Action::ListBuckets(_) => Output::Keys(KeyPage::default()),
         Action::Lease(_) => Output::Lease(Grant::default()),
         _ => return None,
     };

@@ -109,6 +109,28 @@ async fn listing_pages_through_exactly_one_bucket() {
 }
 
 #[tokio::test]
+async fn buckets_are_listed_by_prefix() {
+    let fixture = Fixture::start().await;
+    let guest = fixture.guest("a");
+    let mut random = StdRng::seed_from_u64(1);
+    let mut name =
+        || String::from_iter((0..random.random_range(1..12)).map(|_| ['a', 'b', '/'][random.random_range(0..3)]));
+    let buckets = std::collections::BTreeSet::from_iter((0..100).map(|_| name()));
+    for bucket in &buckets {
+        for key in ["first", "second"] {
+            guest.0.execute(Operation::new(bucket, key, Action::Set("".into()))).await.unwrap();
+        }
+    }
+
+    for prefix in ["a", "b/", "ab/", "/", "c"] {
+        let list = Operation::new(prefix, "", Action::ListBuckets(List::default()));
+        let Ok(Output::Keys(mut page)) = guest.0.execute(list).await else { panic!() };
+        page.keys.sort();
+        assert_eq!(page.keys, Vec::from_iter(buckets.iter().filter(|it| it.starts_with(prefix)).cloned()), "{prefix}");
+    }
+}
+
+#[tokio::test]
 async fn empty_value_differs_from_a_missing_key() {
     let fixture = Fixture::start().await;
     let guest = fixture.guest("a");
