@@ -14,6 +14,8 @@ const REVISION: &str = "coracle.dev/health-revision";
 const READY: &str = "coracle.dev/health-ready";
 /// `STATE MESSAGE`.
 const BROKERS: &str = "coracle.dev/health-brokers";
+/// Present while [`Health::failing_requests`] is.
+const FAILING_REQUESTS: &str = "coracle.dev/health-failing-requests";
 /// The Event of the current revision, as `TYPE REASON MESSAGE`. Earlier releases have only this one.
 const EVENT: &str = "coracle.dev/health-event";
 /// Followed by the revision of an earlier Event.
@@ -31,6 +33,9 @@ pub struct Health {
     pub is_ready: bool,
     /// The worst state of the container's broker connections, if it has any.
     pub brokers: Option<BrokerState>,
+    /// Describes the failures while a large share of the container's requests fail.
+    #[serde(default)]
+    pub failing_requests: Option<String>,
     /// Oldest first.
     events: Vec<RecentEvent>,
 }
@@ -120,6 +125,7 @@ impl Health {
         if let Some(BrokerState::Limited(message) | BrokerState::Unavailable(message)) = &mut self.brokers {
             *message = truncate(message).to_owned();
         }
+        self.failing_requests = self.failing_requests.as_deref().map(|message| truncate(message).to_owned());
     }
 
     /// Adds the state to the annotations of a container's status.
@@ -128,6 +134,9 @@ impl Health {
         annotations.insert(READY.to_owned(), self.is_ready.to_string());
         if let Some(brokers) = &self.brokers {
             annotations.insert(BROKERS.to_owned(), brokers.encode());
+        }
+        if let Some(message) = &self.failing_requests {
+            annotations.insert(FAILING_REQUESTS.to_owned(), truncate(message).to_owned());
         }
 
         for RecentEvent { revision, event, .. } in &self.events {
@@ -153,7 +162,9 @@ impl Health {
         events.sort_by_key(|recent| recent.revision);
 
         let brokers = annotations.get(BROKERS).and_then(|text| BrokerState::decode(text));
-        Some(Self { revision: current, is_ready: annotations.get(READY)? == "true", brokers, events })
+        let failing_requests = annotations.get(FAILING_REQUESTS).cloned();
+        let is_ready = annotations.get(READY)? == "true";
+        Some(Self { revision: current, is_ready, brokers, failing_requests, events })
     }
 }
 

@@ -12,6 +12,8 @@ use crate::pod::restart_rounds;
 
 /// Present while a running container has connections to message brokers.
 pub(super) const BROKERS_CONNECTED: &str = "coracle.dev/BrokersConnected";
+/// Present while a large share of a Wasm container's requests fail.
+pub(super) const REQUESTS_FAILING: &str = "coracle.dev/RequestsFailing";
 
 /// The inputs from which the conditions are computed.
 pub(super) struct ConditionInputs<'a> {
@@ -39,6 +41,7 @@ pub(super) fn conditions(inputs: &ConditionInputs<'_>) -> Vec<PodCondition> {
         .chain(resizing)
         .chain(restarting)
         .chain(brokers)
+        .chain(requests_failing(inputs))
         .map(|condition| with_transition_time(inputs, condition))
         .collect()
 }
@@ -96,6 +99,12 @@ fn brokers_connected(inputs: &ConditionInputs<'_>) -> Option<PodCondition> {
         }
         BrokerState::Unavailable(error) => with_reason(connected(false), "BrokerUnavailable", error.clone()),
     })
+}
+
+fn requests_failing(inputs: &ConditionInputs<'_>) -> Option<PodCondition> {
+    let mut containers = inputs.status_inputs.observed.alive();
+    let message = containers.find_map(|container| container.health.as_ref()?.failing_requests.clone())?;
+    Some(with_reason(condition(REQUESTS_FAILING, true), "RequestsFailed", message))
 }
 
 fn initialized(inputs: &ConditionInputs<'_>) -> PodCondition {

@@ -3,10 +3,13 @@
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use serde_json::{Map, Value, json};
 
-use super::{conditions::BROKERS_CONNECTED, resize};
+use super::{
+    conditions::{BROKERS_CONNECTED, REQUESTS_FAILING},
+    resize,
+};
 
 /// The kubelet's conditions that are deleted when they no longer apply.
-const REMOVABLE_TYPES: [&str; 3] = [resize::TYPES[0], resize::TYPES[1], BROKERS_CONNECTED];
+const REMOVABLE_TYPES: [&str; 4] = [resize::TYPES[0], resize::TYPES[1], BROKERS_CONNECTED, REQUESTS_FAILING];
 
 /// A cheap check that `pod` has the status `desired`. If it is true, [`status_patch`] returns `None`.
 pub fn is_reported(pod: &Pod, desired: &PodStatus) -> bool {

@@ -10,13 +10,14 @@ use serde_json::{Map, Value, value::RawValue};
 use super::request::{POLICY_PEERS, VIRTUAL_HOSTS};
 
 /// Pod conditions that the kubelet determines itself.
-const KUBELET_CONDITIONS: [&str; 6] = [
+const KUBELET_CONDITIONS: [&str; 7] = [
     "Ready",
     "ContainersReady",
     "Initialized",
     "PodReadyToStartContainers",
     "PodScheduled",
     "coracle.dev/BrokersConnected",
+    "coracle.dev/RequestsFailing",
 ];
 
 /// The fields of a Pod's spec that refer to an object in its namespace: the field, the field within it that holds the

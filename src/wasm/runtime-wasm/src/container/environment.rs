@@ -173,6 +173,14 @@ impl ContainerResources {
         self.health().send_modify(|health| health.push_event(event));
     }
 
+    /// Sets or clears the message of the Pod condition for failing requests.
+    pub fn set_failing_requests(&self, failures: Option<String>) {
+        self.health().send_modify(|health| {
+            health.revision += 1;
+            health.failing_requests = failures;
+        });
+    }
+
     pub fn descriptors(&self) -> PodDescriptors {
         PodDescriptors::new(self.runtime.descriptors.clone(), self.pod.clone())
     }

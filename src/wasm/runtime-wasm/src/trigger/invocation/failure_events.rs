@@ -46,6 +46,14 @@ pub(super) async fn report_changes(mut totals: watch::Receiver<Totals>, mut repo
     }
 }
 
+impl Totals {
+    /// Counts the failures that are faults of the app.
+    pub fn sum(&self) -> u64 {
+        let reasons = FailureReason::ALL.into_iter().filter(|reason| noun(*reason).is_some());
+        self.server_errors + reasons.map(|reason| self.failures[reason as usize]).sum::<u64>()
+    }
+}
+
 impl fmt::Display for Totals {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let reasons = FailureReason::ALL.into_iter().zip(self.failures);

@@ -2,7 +2,10 @@
 
 use std::{
     fmt::Display,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -13,7 +16,10 @@ use wasm_capabilities::OutOfMemory;
 use wasmtime::PoolConcurrencyLimitError;
 use wasmtime_wasi::I32Exit;
 
-use super::failure_events::{self, Totals};
+use super::{
+    failure_events::{self, Totals},
+    failure_rate,
+};
 use crate::{container::environment::ContainerResources, fairness::OutOfDescriptors, memory::GrowError};
 
 /// Any client can cause a failure, so at most this many of each reason are logged per [`LOG_WINDOW`].
@@ -76,6 +82,8 @@ impl FailureReason {
 /// The failed requests of one container.
 pub(crate) struct Failures {
     container: Arc<ContainerResources>,
+    /// All requests but probes.
+    requests: Arc<AtomicU64>,
     /// Created with the task that reports it at the first failure, which most containers never have.
     totals: OnceLock<watch::Sender<Totals>>,
     /// Allocated at the first failure.
@@ -83,8 +91,8 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
-    pub fn new(container: Arc<ContainerResources>) -> Self {
-        Self { container, totals: OnceLock::new(), limiters: Mutex::default() }
+    pub fn new(container: Arc<ContainerResources>, requests: Arc<AtomicU64>) -> Self {
+        Self { container, requests, totals: OnceLock::new(), limiters: Mutex::default() }
     }
 
     /// Counts a failure and logs `cause`, unless the rate limit is exceeded. Returns `reason`.
@@ -148,7 +156,17 @@ impl Failures {
                     container.record_warning(failure_events::REASON, message);
                 }
             };
-            self.container.runtime.executors.shared.http.spawn(failure_events::report_changes(receiver, report));
+            let executor = &self.container.runtime.executors.shared.http;
+            executor.spawn(failure_events::report_changes(receiver, report));
+
+            let container = Arc::downgrade(&self.container);
+            let requests = self.requests.clone();
+            let report = move |failures| {
+                if let Some(container) = container.upgrade() {
+                    container.set_failing_requests(failures);
+                }
+            };
+            executor.spawn(failure_rate::follow(sender.subscribe(), move || requests.load(Ordering::Relaxed), report));
             sender
         })
     }

@@ -84,15 +84,16 @@ pub(crate) struct Invoker {
     pub kill: CancellationToken,
     in_flight: TaskTracker,
     /// Requests received, without probes.
-    requests: AtomicU64,
+    requests: Arc<AtomicU64>,
     /// The container's exit status, if a component cannot be instantiated.
     fatal: OnceLock<ExitStatus>,
 }
 
 impl Invoker {
     pub fn new(container: Arc<ContainerResources>, options: &HttpOptions, kill: &CancellationToken) -> Arc<Self> {
+        let requests = Arc::<AtomicU64>::default();
         Arc::new(Self {
-            failures: Failures::new(container.clone()),
+            failures: Failures::new(container.clone(), requests.clone()),
             container,
             request_timeout: options.request_timeout,
             handler_timeout: options.handler_timeout,
@@ -104,7 +105,7 @@ impl Invoker {
             drain: kill.child_token(),
             kill: kill.clone(),
             in_flight: TaskTracker::new(),
-            requests: AtomicU64::new(0),
+            requests,
             fatal: OnceLock::new(),
         })
     }

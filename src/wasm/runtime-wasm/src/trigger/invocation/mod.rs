@@ -18,6 +18,7 @@ mod admission;
 mod backlog;
 mod callee;
 mod failure_events;
+mod failure_rate;
 mod failures;
 mod instance;
 mod invoker;
