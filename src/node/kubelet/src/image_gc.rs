@@ -233,10 +233,19 @@ impl ImageGc {
     /// # Errors
     /// Fails if images cannot be listed or an eligible image cannot be removed.
     pub async fn delete_unused(&self) -> Result<(), ImageGcError> {
+        self.delete_unused_for(self.context.config.options.image_gc.age_min).await
+    }
+
+    /// Like [`Self::delete_unused`], whatever their age.
+    pub async fn delete_unused_now(&self) -> Result<(), ImageGcError> {
+        self.delete_unused_for(Duration::ZERO).await
+    }
+
+    async fn delete_unused_for(&self, age_min: Duration) -> Result<(), ImageGcError> {
         let mut records = self.records.lock().await;
         let now = Instant::now();
         let mut unused = self.unused(&mut records, now, true).await?;
-        unused.retain(|image| now.duration_since(image.first_detected) >= self.context.config.options.image_gc.age_min);
+        unused.retain(|image| now.duration_since(image.first_detected) >= age_min);
         self.free(&unused, u64::MAX).await.map(drop)
     }
 

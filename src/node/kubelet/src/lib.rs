@@ -203,16 +203,17 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<Kubelet, KubeletErro
     }
     let manager = NodeManager::new(context.clone(), capacity, port, link_receiver);
     let usage = Usage::new(context.config.clock.now());
+    let observer = Arc::new(SignalObserver::new(root, context.cri.clone()));
+    let image_gc = Arc::new(ImageGc::new(context.clone(), pods.clone(), observer.clone()));
     let api = Arc::new(Api {
         context: context.clone(),
         pods: pods.clone(),
+        image_gc: image_gc.clone(),
         files: files.clone(),
         usage,
         health_checks: 0.into(),
     });
     let sampler = api.clone();
-    let observer = Arc::new(SignalObserver::new(root, context.cri.clone()));
-    let image_gc = Arc::new(ImageGc::new(context.clone(), pods.clone(), observer.clone()));
     let eviction = eviction::Manager::new(context.clone(), pods.clone(), observer, image_gc.clone());
     tasks.spawn("image-gc", image_gc.run());
     tasks.spawn("disk-health", DiskHealth::follow(context.clone(), pods.clone()));

@@ -15,7 +15,7 @@ use axum::{
     http::{StatusCode, header},
     middleware,
     response::{IntoResponse, Response},
-    routing::{any, get},
+    routing::{any, delete, get},
 };
 use fs_utils::watch::FsWatch;
 use jiff::{SignedDuration, Timestamp};
@@ -32,6 +32,7 @@ use super::{
 };
 use crate::{
     context::Context,
+    image_gc::ImageGc,
     logs::{self, Options},
     pod::{
         observed_pod::{ObservedContainer, Phase},
@@ -46,6 +47,8 @@ pub struct Api {
     pub context: Arc<Context>,
     /// The Pod workers.
     pub pods: Pods,
+    /// The image garbage collector.
+    pub image_gc: Arc<ImageGc>,
     /// File notifications, for following logs.
     pub files: FsWatch,
     /// The number of health checks served.
@@ -74,6 +77,7 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route("/exec/{namespace}/{pod}/{container}", get(streams::exec).post(streams::exec))
         .route("/attach/{namespace}/{pod}/{container}", get(streams::attach).post(streams::attach))
         .route("/portForward/{namespace}/{pod}", get(streams::port_forward).post(streams::port_forward))
+        .route("/images/unused", delete(delete_unused_images))
         .route("/run/{*rest}", any(run_not_implemented))
         .merge(local_volumes::routes())
         .merge(node_logs::routes())
@@ -97,6 +101,11 @@ async fn run_not_implemented() -> Response {
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
         "message": "run is not supported by this node; use exec instead", "reason": "NotImplemented", "code": 501});
     (StatusCode::NOT_IMPLEMENTED, Json(status)).into_response()
+}
+
+/// Coracle extension. A site calls it if a new version lacks disk space.
+async fn delete_unused_images(State(api): ApiState) -> Result<(), (StatusCode, String)> {
+    api.image_gc.delete_unused_now().await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
 async fn all_pods(State(api): ApiState) -> Response {
