@@ -15,9 +15,9 @@ use crate::{
 const BALLAST_BYTES: u64 = 4 << 20;
 
 /// Returns the app with an image of its own, which a file that does not compress makes large.
-fn large_shop(hub: &Hub, version: &str, random: &mut StdRng) -> Vec<Value> {
+fn large_shop(hub: &Hub, version: &str, bytes: u64, random: &mut StdRng) -> Vec<Value> {
     let assets = tempfile::tempdir().unwrap();
-    let mut ballast = vec![0; BALLAST_BYTES as usize];
+    let mut ballast = vec![0; bytes as usize];
     random.fill(&mut ballast[..]);
     fs::write(assets.path().join("ballast.bin"), ballast).unwrap();
     let (image, _) = hub.coracle(
@@ -43,7 +43,7 @@ fn download_resumes_after_a_power_cut_and_changes_nothing_until_it_is_whole() {
     let mut site = hub.add_site_with("berlin", &link.url, &[], Cluster::up_with);
     hub.publish(0, &shop("1"), &[]);
 
-    let objects = large_shop(&hub, "2", &mut StdRng::seed_from_u64(1));
+    let objects = large_shop(&hub, "2", BALLAST_BYTES, &mut StdRng::seed_from_u64(1));
     let before = link.received();
     link.cut_after(BALLAST_BYTES * 3 / 4);
     let (_, stderr) = hub.publish(0, &objects, &[]);
@@ -87,6 +87,21 @@ fn interrupted_apply_ends_without_the_hub() {
     assert_serves(&site, "2");
 }
 
+#[test]
+fn images_of_old_versions_never_block_a_new_one() {
+    test_support::require_root!();
+    let hub = Hub::start();
+    let site =
+        hub.add_site_with("berlin", &hub.cluster.url(), &[], |flags| Cluster::up_on_small_disk("size=600m", flags));
+    let mut random = StdRng::seed_from_u64(1);
+
+    // The registry and the node would need 640 MiB.
+    for version in 1..=8 {
+        hub.publish(0, &large_shop(&hub, &version.to_string(), 40 << 20, &mut random), &[]);
+    }
+    assert_serves(&site, "8");
+}
+
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Link,
@@ -113,7 +128,7 @@ fn site_serves_a_whole_version_through_random_faults_and_ends_on_the_latest() {
     for (round, fault) in (1..=rounds).zip(FAULTS.into_iter().cycle()) {
         let is_bad = random.random_bool(0.3);
         let version = format!("{}{round}", if is_bad { "bad-" } else { "" });
-        let objects = large_shop(&hub, &version, &mut random);
+        let objects = large_shop(&hub, &version, BALLAST_BYTES, &mut random);
         let delay = Duration::from_millis(random.random_range(0..1500));
 
         // Only a power cut may fail a request.

@@ -54,7 +54,8 @@ fn version_that_exposes_an_app_needs_consent() {
     let hub = Hub::start();
     let site = hub.add_site("berlin", &[]);
     let project = project();
-    deploy(&hub, 0, &project, &["--secret=KEY=abc"]);
+    assert!(deploy(&hub, 1, &project, &["--secret=KEY=abc"]).contains("--allow-secrets"));
+    deploy(&hub, 0, &project, &["--secret=KEY=abc", "--allow-secrets"]);
 
     let stderr = deploy(&hub, 1, &project, &[]);
     assert!(stderr.contains("needs --yes, because shop removes the secret KEY"), "{stderr}");
@@ -62,7 +63,7 @@ fn version_that_exposes_an_app_needs_consent() {
     let file = project.path().join("coracle.toml");
     let without_host = fs::read_to_string(&file).expect("read project file").replace("hosts = ['shop.test']", "");
     fs::write(file, without_host).expect("write project file");
-    let stderr = deploy(&hub, 1, &project, &["--secret=KEY=abc"]);
+    let stderr = deploy(&hub, 1, &project, &["--secret=KEY=abc", "--allow-secrets"]);
     assert!(stderr.contains("needs --yes, because shop removes the host name shop.test"), "{stderr}");
     assert_eq!(site.kubectl(&["get", "service/shop", "-o", "jsonpath={.spec.type}"]), "ClusterIP");
 }

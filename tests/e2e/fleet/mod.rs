@@ -2,12 +2,19 @@
 
 mod access;
 mod channels;
+mod devices;
 mod directories;
 mod faults;
 mod guards;
+mod health;
 mod link;
+mod removal;
 mod rollouts;
+mod services;
+mod stolen;
 mod trust;
+mod values;
+mod waves;
 
 use std::{
     fs,
@@ -28,14 +35,18 @@ const CHANNEL: &str = "shop:stable";
 const IMAGE: &str = "registry.coracle.internal/probe:v1";
 const PORT: u16 = 8080;
 
-/// A server without a node, whose registry has [`IMAGE`].
+/// A cluster whose registry has [`IMAGE`]. By default, it has no node.
 struct Hub {
     cluster: Cluster,
 }
 
 impl Hub {
     fn start() -> Self {
-        let hub = Self { cluster: Cluster::server() };
+        Self::on(Cluster::server())
+    }
+
+    fn on(cluster: Cluster) -> Self {
+        let hub = Self { cluster };
         hub.coracle(0, &["image", "push", text(&guest("probe-http.wasm")), IMAGE]);
         hub.write_token();
         hub
@@ -89,10 +100,23 @@ impl Hub {
         (stdout.trim().split_once('@').unwrap_or_default().1.to_owned(), stderr)
     }
 
-    /// Returns the entry of `coracle channel status` for the only site of [`CHANNEL`].
-    fn status(&self) -> Value {
+    /// Sets secrets of the app `shop` for `sites`, from the lines of an `.env` file. Returns stderr.
+    #[track_caller]
+    fn set_secrets(&self, code: i32, sites: &str, lines: &str) -> String {
+        let file = self.file("secrets.env");
+        fs::write(&file, lines).expect("write secrets");
+        self.coracle(code, &["secret", "set", "--app=shop", "--env-file", text(&file), "--sites", sites]).1
+    }
+
+    /// Returns `coracle channel status` for [`CHANNEL`].
+    fn spread(&self) -> Value {
         let output = cli(&self.cluster, &["channel", "status", CHANNEL, "-o", "json"]).output().expect("run coracle");
-        serde_json::from_slice::<Value>(&output.stdout).map_or(Value::Null, |mut status| status["sites"][0].take())
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
+    }
+
+    /// Returns the entry of its first site.
+    fn status(&self) -> Value {
+        self.spread()["sites"][0].clone()
     }
 
     /// Waits until that entry has `state`, and returns its message.
@@ -136,6 +160,16 @@ fn shop(version: &str) -> Vec<Value> {
     ]
 }
 
+/// Like [`shop`], and the app needs the secrets `declared`. As a project does, it also takes any other.
+fn shop_with_secrets(version: &str, declared: &[&str]) -> Vec<Value> {
+    let mut objects = shop(version);
+    let container = &mut objects[0]["spec"]["template"]["spec"]["containers"][0];
+    container["envFrom"] = json!([{"secretRef": {"name": "shop-secrets", "optional": true}}]);
+    let variable = |name| json!({"name": name, "valueFrom": {"secretKeyRef": {"name": "shop-secrets", "key": name}}});
+    container["env"].as_array_mut().expect("a list").extend(declared.iter().map(variable));
+    objects
+}
+
 fn object(api_version: &str, kind: &str, name: &str, spec: &Value) -> Value {
     json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec})
 }
@@ -154,10 +188,16 @@ fn assert_serves(site: &Cluster, version: &str) {
     assert_eq!(site.field("configmap/settings", ".data.version"), version);
     assert_eq!(site.field("deployment/shop", ".spec.template.spec.containers[0].env[0].value"), version);
 
+    wait_for_variable(site, "VERSION", version);
+}
+
+/// Waits until the app has this value of an environment variable. An unset one is empty.
+#[track_caller]
+fn wait_for_variable(site: &Cluster, name: &str, value: &str) {
     let address = shop_address(site);
-    site.poll(|| match http::get(address, "/env/VERSION") {
-        Ok(response) if response.body == version => Ok(()),
-        response => Err(format!("{response:?} is not from {version}")),
+    site.poll(|| match http::get(address, &format!("/env/{name}")) {
+        Ok(response) if response.body == value => Ok(()),
+        response => Err(format!("{name} is not {value:?}: {response:?}")),
     });
 }
 

@@ -1,46 +1,23 @@
 //! What a stolen site, a revoked site and a compromised or restored hub can do.
 
-use std::{fs, sync::Arc};
+use std::fs;
 
-use api_client::pool::{self, ClientCertificate};
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use http::Request;
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use net_utils::tls::TrustBundle;
 use serde_json::{Value, json};
 
-use super::{CHANNEL, Hub, assert_serves, config_map, shop, text};
+use super::{
+    CHANNEL, Hub, assert_serves, config_map, shop,
+    stolen::{SITE_ALPN, Thief, identity},
+    text,
+};
 use crate::{
-    cluster::{Cluster, coracle},
+    cluster::coracle,
     developer_loop::{cli, expect_exit},
 };
 
-fn identity(site: &Cluster) -> Value {
-    let secret = site.get(&["secret/coracle-site", "--namespace=kube-system"]);
-    serde_json::from_slice(&STANDARD.decode(secret["data"]["identity.json"].as_str().unwrap()).unwrap()).unwrap()
-}
-
 /// Sends requests on one connection with a site's certificate, and returns their status codes.
 fn send_as(hub: &Hub, identity: &Value, alpn: &[u8], requests: &[(&str, &str, &str)]) -> Vec<u16> {
-    let pem = identity["certificates"][0]["pem"].as_str().unwrap();
-    let certificate = Arc::new(ClientCertificate::default());
-    certificate.set(pem, pem).unwrap();
-    let mut tls = pool::tls(TrustBundle::from_pem(identity["cas"].as_str().unwrap()).unwrap(), certificate);
-    Arc::make_mut(&mut tls).alpn_protocols = vec![alpn.to_vec()];
-
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let stream = pool::connect_tls(&hub.cluster.url().parse().unwrap(), tls).await.unwrap();
-        let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
-        tokio::spawn(connection);
-
-        let mut responses = Vec::new();
-        for (method, path, body) in requests {
-            let request = Request::builder().method(*method).uri(format!("https://hub{path}")).body((*body).to_owned());
-            responses.push(sender.send_request(request.unwrap()).await.unwrap());
-        }
-        responses.iter().map(|response| response.status().as_u16()).collect()
-    })
+    let mut thief = Thief::connect(hub, identity, alpn);
+    requests.iter().map(|(method, path, body)| thief.send(method, path, &[], body)).collect()
 }
 
 #[test]
@@ -71,7 +48,7 @@ fn stolen_site_reads_only_its_channels_and_writes_only_its_status() {
         (("PUT", "/v2/shop/manifests/stable", "{}"), 404),
     ];
     assert_eq!(
-        send_as(&hub, &stolen, b"coracle-site/1", &requests.map(|(request, _)| request)),
+        send_as(&hub, &stolen, SITE_ALPN, &requests.map(|(request, _)| request)),
         requests.map(|(_, code)| code)
     );
     let api = [("GET", "/apis/fleet.coracle.dev/v1/sites/berlin", ""), ("GET", &own, "")];
@@ -136,7 +113,7 @@ fn renewal_replaces_the_certificate_that_the_hub_accepts() {
 
     hub.publish(0, &[config_map("after")], &["--no-wait"]);
     hub.wait_for_state("Current");
-    assert_eq!(send_as(&hub, &old, b"coracle-site/1", &[("GET", "/session/berlin", "")]), [401]);
+    assert_eq!(send_as(&hub, &old, SITE_ALPN, &[("GET", "/session/berlin", "")]), [401]);
 
     let log = std::fs::read_to_string(hub.file("coracle.log")).expect("read the log");
     let renewal = log.lines().find(|line| line.ends_with("a site has renewed its certificate"));
@@ -165,7 +142,13 @@ fn site_with_keys_applies_only_signed_versions_and_signed_rollbacks() {
 
     // A hub without the key offers the first version again.
     hub.coracle(0, &["channel", "promote", &format!("shop@{first}"), "replay"]);
-    hub.coracle(0, &["site", "follow", "shop:replay", "berlin"]);
+    assert!(hub.coracle(1, &["site", "follow", "shop:replay", "berlin"]).1.contains("has a later version than"));
+    hub.cluster.kubectl(&[
+        "patch",
+        "site/berlin",
+        "--type=merge",
+        r#"--patch={"spec": {"channels": ["shop:replay"]}}"#,
+    ]);
     let (table, _) = hub.coracle(1, &["channel", "status", "shop:replay", "--wait"]);
     assert!(table.contains("this site has one from") && has("second") && !has("first"), "{table}");
 
@@ -196,7 +179,7 @@ fn site_survives_the_loss_of_its_hub_and_a_restored_one_does_not_move_it_backwar
         coracle().args(["snapshot", "restore", text(&snapshot), "--force", "--data-dir", text(hub.cluster.data())]),
     );
     hub.cluster.start();
-    assert!(hub.wait_for_state("Failed").contains("this site has one from"));
+    assert!(hub.wait_for_state("Failed").contains("later version of the tag"));
     assert_serves(&site, "2");
 
     hub.publish(0, &shop("3"), &[]);

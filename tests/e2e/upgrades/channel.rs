@@ -3,15 +3,10 @@
 use std::fs;
 
 use super::{release, running_release, upgrade_command_with};
-use crate::{
-    cluster::isolate_from_host,
-    developer_loop::expect_exit,
-    network::lab::Lab,
-    process::{start_and_wait, stdout_or_stderr},
-};
+use crate::{cluster::isolate_from_host, developer_loop::expect_exit, network::lab::Lab, process::start_and_wait};
 
 #[test]
-fn site_installs_only_a_trusted_release_of_its_channel() {
+fn site_keeps_only_a_trusted_release_that_reaches_the_hub_and_returns_to_an_older_one() {
     let hub_dir = tempfile::tempdir().expect("create directory");
     let token = hub_dir.path().join("token");
     let mut hub = None;
@@ -29,21 +24,25 @@ fn site_installs_only_a_trusted_release_of_its_channel() {
     let Some(lab) = super::start_with(1, 0, start_hub) else { return };
 
     let kubeconfig = hub_dir.path().join("admin.kubeconfig");
-    let on_hub = |arguments: &[&str]| {
-        let mut command = isolate_from_host(lab.client.command(&lab.binary));
-        stdout_or_stderr(&command.args(arguments).arg("--kubeconfig").arg(&kubeconfig).output().expect("run coracle"))
-    };
-    let publish = |version: &str, key: &str| {
+    let publish = |code, version: &str, key: &str, hook: &str| {
         let mut command = upgrade_command_with(&lab, &kubeconfig);
-        expect_exit(0, command.args(["--channel=coracle:stable", "--no-wait"]).arg(release(&lab, version, key, "")));
+        let timeout = if hook.is_empty() { "--timeout=5m" } else { "--timeout=15s" };
+        expect_exit(code, command.args(["--channel=coracle:stable", timeout]).arg(release(&lab, version, key, hook))).1
     };
-    let status = || on_hub(&["channel", "status", "coracle:stable"]);
 
-    publish("9.0.0", "other");
-    lab.poll(|| status().map_or_else(|error| error.contains("has failed").then_some(()).ok_or(error), Err));
+    assert!(publish(1, "9.0.0", "other", "").contains("is not a signature"));
     assert_eq!(running_release(&lab, 0), None);
 
-    publish("9.0.1", "release");
-    lab.poll(|| status().and_then(|table| table.contains("1 current").then_some(()).ok_or(table)));
+    assert!(publish(0, "9.0.1", "release", "").contains("1 current"));
     assert_eq!(running_release(&lab, 0).as_deref(), Some("9.0.1"));
+
+    let lose_hub =
+        format!(r#"for word; do shift; set -- "$@" "$(echo "$word" | sed s/{0}:6443/{0}:1/)"; done"#, lab.client.ipv4);
+    let stderr = publish(1, "9.0.2", "release", &lose_hub);
+    assert!(stderr.contains("it does not reach the hub"), "{stderr}");
+    assert_eq!(running_release(&lab, 0).as_deref(), Some("9.0.1"));
+
+    // This is older than the version that the binary reports.
+    publish(0, "1.0.0", "release", "");
+    assert_eq!(running_release(&lab, 0).as_deref(), Some("1.0.0"));
 }

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Event, Pod, PodCondition};
 
 const CONDITION: &str = "coracle.dev/BrokersConnected";
 /// The reasons that need the user's attention.
-const WARNING_REASONS: [&str; 2] = ["BrokerUnavailable", "BrokerLimited"];
+pub const WARNING_REASONS: [&str; 2] = ["BrokerUnavailable", "BrokerLimited"];
 
 /// Whether the Pod lacks a connection to one of its brokers.
 pub fn is_disconnected(pod: &Pod) -> bool {

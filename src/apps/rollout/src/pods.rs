@@ -135,7 +135,7 @@ pub(super) fn start_failure(pod: &Pod) -> Option<String> {
     }
 }
 
-fn describe_exit(exit: &ContainerStateTerminated) -> String {
+pub(super) fn describe_exit(exit: &ContainerStateTerminated) -> String {
     let reason = exit.reason.clone().filter(|reason| !matches!(reason.as_str(), "Completed" | "Error"));
     explain(&format!("exited with code {}", exit.exit_code), &reason, &exit.message)
 }

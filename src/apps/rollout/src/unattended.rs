@@ -35,6 +35,9 @@ impl UnattendedRollout {
     pub async fn amend(app: &AppClient, desired: &mut Deployment, timeout: Duration) -> Result<(), Error> {
         written_files::attach(app, desired, timeout).await?;
         let Some(spec) = &mut desired.spec else { return Ok(()) };
+        if let Some(current) = written_files::current_template(app).await? {
+            secret::carry_over(&current, &mut spec.template, &app.name);
+        }
         secret::remove_overrides(app, &mut spec.template).await
     }
 

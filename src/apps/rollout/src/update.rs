@@ -46,7 +46,7 @@ pub async fn restart(app: &AppClient, timeout: Duration) -> Result<App, Error> {
 /// Fails if an autoscaler would undo that, and otherwise like [`restart`].
 pub async fn scale(app: &AppClient, timeout: Duration, replicas: i32) -> Result<App, Error> {
     let mut updater = Updater::start(app, timeout).await?;
-    check_autoscalers(app, replicas).await?;
+    check_autoscalers(app, "Deployment", replicas).await?;
     updater.finish_rollout().await?;
 
     let request = Request { replicas: Some(replicas), ..Request::default() };
@@ -356,12 +356,12 @@ fn prepare_rollback(app: &AppClient, revisions: &Revisions, revision: &Revision)
 }
 
 /// Rejects a scale that an autoscaler would undo at once, and warns of one that it may change later.
-async fn check_autoscalers(app: &AppClient, replicas: i32) -> Result<(), Error> {
+pub async fn check_autoscalers(app: &AppClient, kind: &str, replicas: i32) -> Result<(), Error> {
     let name = &app.name;
     let autoscalers: Vec<HorizontalPodAutoscaler> =
         app.api().list(&ListParams::default()).await.map(|list| list.items).unwrap_or_default();
     for HorizontalPodAutoscaler { spec, .. } in autoscalers {
-        if spec.scale_target_ref.kind != "Deployment" || spec.scale_target_ref.name != *name {
+        if spec.scale_target_ref.kind != kind || spec.scale_target_ref.name != *name {
             continue;
         }
 

@@ -34,6 +34,7 @@ use runtime_ipc::{RuntimeConfig, rpc};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+pub use claim::HostId;
 use claim::{Claimant, Gate};
 pub use local_server::LocalServer;
 pub use network::{

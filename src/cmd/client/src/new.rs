@@ -43,6 +43,10 @@ enum Template {
     Spin,
     /// Spin application in Rust that stores MQTT messages in SQLite and serves them
     Mqtt,
+    /// Spin application in Rust that sends a site's MQTT messages to its hub
+    Forwarder,
+    /// HTTP component in Rust that stores those messages on the hub
+    Collector,
 }
 
 struct Example {
@@ -85,6 +89,10 @@ impl Template {
             Self::Sqlite => {
                 example!("sqlite-orders", ["Cargo.toml", "src/lib.rs", "migrations/0001_orders.sql"], "/target\n")
             }
+            Self::Forwarder => example!("fleet-forwarder", ["Cargo.toml", "spin.toml", "src/lib.rs"], "/target\n"),
+            Self::Collector => {
+                example!("fleet-collector", ["Cargo.toml", "src/lib.rs", "migrations/0001_readings.sql"], "/target\n")
+            }
             Self::Mqtt => example!(
                 "mqtt-sensors",
                 [
@@ -109,6 +117,7 @@ impl New {
         let dir = self.directory.display();
         let commands = match self.template {
             Template::Mqtt => format!("coracle run {dir} --variable broker=mqtt://HOST"),
+            Template::Forwarder => format!("coracle deploy {dir} --channel stable"),
             Template::Sqlite => format!("cd {dir}\n  coracle secret set ADMIN_TOKEN\n  coracle run"),
             _ => format!("coracle run {dir}"),
         };
@@ -168,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn every_template_has_a_project_file_with_a_health_path() {
+    fn every_http_template_has_a_project_file_with_a_health_path() {
         for template in Template::value_variants() {
             let dir = tempfile::tempdir().unwrap();
             let project = dir.path().join("shop");
@@ -177,7 +186,8 @@ mod tests {
             let file = project::file::ProjectFile::read(&project.join("coracle.toml"), None).unwrap();
             assert_eq!(file.name.as_deref(), Some("shop"), "{template:?}");
             let is_adapted = matches!(template, Template::Javascript | Template::Python | Template::Go);
-            assert!(file.settings.health.is_some() || is_adapted, "{template:?}");
+            let serves_http = !matches!(template, Template::Forwarder);
+            assert!(file.settings.health.is_some() || is_adapted || !serves_http, "{template:?}");
         }
     }
 

@@ -98,7 +98,7 @@ impl Token {
         match self {
             Self::Create { role, ttl, description, channel, label, cluster } => {
                 let client = cluster.client()?;
-                let template = SiteTemplate { labels: label.into_iter().collect(), channels: channel };
+                let template = SiteTemplate { labels: label.into_iter().collect(), channels: channel, replaces: None };
                 let (role, template) = match role {
                     Role::Site => {
                         site::prepare_hub(&client, &template).await?;

@@ -226,7 +226,7 @@ impl Agent {
         if self.options.metered {
             api_client::metered::enable();
         }
-        lifecycle::run(&self.data_dir, &self.upgrades, async |lifecycle| {
+        lifecycle::run(&self.data_dir, &self.upgrades, None, async |lifecycle| {
             let start = self.start(lifecycle.addresses.clone(), lifecycle.shutdown.clone());
             lifecycle.supervise(start).await
         })

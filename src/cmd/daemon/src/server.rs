@@ -252,7 +252,7 @@ impl Server {
     /// # Errors
     /// Fails if an option is invalid or the role fails.
     pub fn run(self) -> Result<u8, DaemonError> {
-        lifecycle::run(&self.options.data_dir, &self.upgrades, async |lifecycle| {
+        lifecycle::run(&self.options.data_dir, &self.upgrades, self.options.hub.check(), async |lifecycle| {
             let start = self.start(lifecycle.addresses.clone(), lifecycle.shutdown.clone());
             lifecycle.supervise(start).await
         })

@@ -5,17 +5,18 @@
 //! |---|---|---|
 //! | `/` and the page's files | no | Static, without cluster data |
 //! | `/session` | yes | The [`Session`] |
-//! | `/dead-letters/NAMESPACE/WORKLOAD` | yes | Their count |
-//! | `/data/NAMESPACE/WORKLOAD` | yes | Its databases and key-value stores |
-//! | `/urls/NAMESPACE/WORKLOAD` | yes | Its URLs |
+//! | `/workloads/KIND/NAMESPACE/NAME/…` | yes | The CLI's results and actions for a workload |
+//! | `/live/…` | yes | The CLI's health of workloads, and the states of sites, over a WebSocket |
 //! | `/proxy/PATH` | yes | The API server's response for `PATH`, as opaque bytes |
 //! | `/stream/PATH` | yes | The same over a WebSocket, for watches and logs |
 
 #![forbid(unsafe_code)]
 
 mod access;
+mod live;
 mod page;
 mod proxy;
+mod sites;
 mod stream;
 mod workload;
 
@@ -40,7 +41,6 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use self::access::Token;
-pub use self::workload::{QueryResult, WorkloadQuery};
 
 /// The delay after a failed `accept`, in which other connections can free their file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -53,12 +53,6 @@ pub struct Config {
     pub client: kube::Client,
     /// The cluster that `client` connects to.
     pub session: Session,
-    /// The source of the counts of dead letters.
-    pub dead_letters: WorkloadQuery,
-    /// The source of the lists of databases and stores.
-    pub data: WorkloadQuery,
-    /// The source of the URLs.
-    pub urls: WorkloadQuery,
     /// The source of the token.
     pub entropy: SharedEntropy,
 }
@@ -157,7 +151,7 @@ impl Dashboard {
     }
 }
 
-fn router(Config { client, session, dead_letters, data, urls, .. }: Config, token: Token) -> Router {
+fn router(Config { client, session, .. }: Config, token: Token) -> Router {
     let session = Json(json!({
         "namespace": session.namespace,
         "cluster": session.cluster,
@@ -166,9 +160,8 @@ fn router(Config { client, session, dead_letters, data, urls, .. }: Config, toke
     // Nesting strips the prefix from the URI and leaves its escapes as they are.
     Router::new()
         .route("/session", get(session))
-        .route("/dead-letters/{namespace}/{workload}", get(workload::respond).with_state::<()>(dead_letters))
-        .route("/data/{namespace}/{workload}", get(workload::respond).with_state::<()>(data))
-        .route("/urls/{namespace}/{workload}", get(workload::respond).with_state::<()>(urls))
+        .nest("/workloads/{kind}/{namespace}/{name}", workload::routes().with_state(client.clone()))
+        .nest("/live", live::routes().with_state(client.clone()))
         .nest_service("/proxy", any(proxy::forward).with_state::<()>(client.clone()))
         .nest_service("/stream", get(stream::upgrade).with_state::<()>(client))
         .route_layer(middleware::from_fn_with_state(Arc::new(token), access::require_token))

@@ -23,15 +23,20 @@ const PROTOCOL: &str = "coracle.stream";
 const INCOMING_BYTES_MAX: usize = 1024;
 
 pub async fn upgrade(State(client): State<Client>, uri: Uri, upgrade: WebSocketUpgrade) -> Response {
+    serve(upgrade, async move { proxy::send(&client, Request::new(Body::empty()), &uri).await })
+}
+
+/// Sends `response` over the WebSocket.
+pub fn serve(upgrade: WebSocketUpgrade, response: impl Future<Output = Response> + Send + 'static) -> Response {
     let upgrade = upgrade.protocols([PROTOCOL]).max_frame_size(INCOMING_BYTES_MAX).max_message_size(INCOMING_BYTES_MAX);
     upgrade.on_upgrade(|socket| async move {
-        relay(socket, &client, &uri).await;
+        relay(socket, response).await;
     })
 }
 
 /// Returns `None` if either side ends early, which cancels the other.
-async fn relay(mut socket: WebSocket, client: &Client, uri: &Uri) -> Option<()> {
-    let response = while_open(&mut socket, proxy::send(client, Request::new(Body::empty()), uri)).await?;
+async fn relay(mut socket: WebSocket, response: impl Future<Output = Response>) -> Option<()> {
+    let response = while_open(&mut socket, response).await?;
     socket.send(Message::text(response.status().as_str())).await.ok()?;
 
     let mut body = response.into_body();

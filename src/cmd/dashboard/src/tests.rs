@@ -31,16 +31,6 @@ fn echo_client() -> kube::Client {
     kube::Client::new(echo, "default")
 }
 
-/// Only `shop/app` may be read.
-fn query(summary: serde_json::Value) -> WorkloadQuery {
-    Arc::new(move |namespace: String, workload: String| {
-        let is_allowed = namespace == "shop" && workload == "app";
-        let result: QueryResult =
-            if is_allowed { Ok(summary.clone()) } else { Err((StatusCode::FORBIDDEN, "denied".to_owned())) };
-        Box::pin(std::future::ready(result))
-    })
-}
-
 fn config(port: u16) -> Config {
     Config {
         port,
@@ -51,9 +41,6 @@ fn config(port: u16) -> Config {
             coracle_flags: " --site a".to_owned(),
             kubectl_flags: " --context a".to_owned(),
         },
-        dead_letters: query(json!({"count": 3})),
-        data: query(json!({"stores": []})),
-        urls: query(json!({"urls": []})),
         entropy: Arc::new(SeededEntropy::new(1)),
     }
 }
@@ -80,9 +67,10 @@ async fn cluster_routes_need_the_token() {
     let cookie = format!("token={}", token().as_str());
     for path in [
         "/session",
-        "/dead-letters/shop/app",
-        "/data/shop/app",
-        "/urls/shop/app",
+        "/workloads/Deployment/shop/app/data",
+        "/workloads/Deployment/shop/app/app",
+        "/live/health",
+        "/live/sites",
         "/proxy",
         "/proxy/",
         "/proxy/api/v1/secrets",
@@ -165,17 +153,6 @@ async fn unreachable_api_server_is_a_bad_gateway() {
     let response = send_with_token("GET", "/proxy/unreachable", &[HOST], "").await;
     assert_eq!(response.status(), StatusCode::BAD_GATEWAY);
     assert!(response.body().contains("failed to reach the API server: connection refused"), "{response:?}");
-}
-
-#[tokio::test]
-async fn workload_is_summarized_or_the_failure_is_returned() {
-    assert_eq!(send_with_token("GET", "/dead-letters/shop/app", &[HOST], "").await.body(), r#"{"count":3}"#);
-    assert_eq!(send_with_token("GET", "/data/shop/app", &[HOST], "").await.body(), r#"{"stores":[]}"#);
-    assert_eq!(send_with_token("GET", "/urls/shop/app", &[HOST], "").await.body(), r#"{"urls":[]}"#);
-
-    let response = send_with_token("GET", "/dead-letters/other/app", &[HOST], "").await;
-    assert_eq!(response.status(), StatusCode::FORBIDDEN);
-    assert!(response.body().contains("denied"), "{response:?}");
 }
 
 #[tokio::test]

@@ -20,8 +20,8 @@ use tokio::sync::watch;
 
 use crate::NodeService;
 
-/// The resources that contain a Pod spec, including the revisions that a rollback restores.
-const WORKLOADS: [(&str, &str); 10] = [
+/// The resources that contain a Pod spec, including the revisions that a rollback restores, and the Rollouts of channels.
+const WORKLOADS: [(&str, &str); 11] = [
     ("", "pods"),
     ("", "podtemplates"),
     ("", "replicationcontrollers"),
@@ -32,6 +32,7 @@ const WORKLOADS: [(&str, &str); 10] = [
     ("apps", "statefulsets"),
     ("batch", "cronjobs"),
     ("batch", "jobs"),
+    ("fleet.coracle.dev", "rollouts"),
 ];
 
 /// Returns the store key prefixes of the objects that keep an untagged image alive.

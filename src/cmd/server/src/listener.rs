@@ -48,6 +48,8 @@ const SHUTDOWN_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const OTHER_PROTOCOLS: [&[u8]; 2] = [server_time::ALPN, fleet::protocol::ALPN];
 /// A site that does not acknowledge a new version in this time counts as offline, so that no command waits for it.
 const SITE_ACK_TIMEOUT_MS: u32 = 20_000;
+/// A live site pings every minute, so only a dead one gets a keepalive probe.
+const SITE_SILENCE_MAX: Duration = Duration::from_secs(70);
 const BACKLOG: u32 = 1024;
 
 /// Listens on an address that the host may not have yet. The agent assigns the fallback node IP after the server has
@@ -160,6 +162,7 @@ impl Dispatcher {
 
             let certificate = tls.peer_certificates().and_then(|chain| chain.first()).cloned();
             rustix::net::sockopt::set_tcp_user_timeout(stream.get_ref().0, SITE_ACK_TIMEOUT_MS)?;
+            rustix::net::sockopt::set_tcp_keepidle(stream.get_ref().0, SITE_SILENCE_MAX)?;
             if let Some((hub, certificate)) = self.hub.get().zip(certificate) {
                 hub.clone().serve(Box::new(stream), &certificate, connection.clone()).await;
             }

@@ -31,7 +31,7 @@ use crate::{
     resource_metrics,
     resources::Table,
     serve::{self, Mount, Mounts},
-    subresources::KubeletClient,
+    subresources::{self, KubeletClient},
 };
 
 /// Delay between attempts to reach the store at start-up.
@@ -219,6 +219,22 @@ impl ApiServer {
     /// Returns an in-process client that acts as `identity`, for use with `kube::Client::new(_, "default")`.
     pub fn client_for(&self, identity: UserInfo) -> InProcess {
         InProcess::new(self.core.clone(), identity).with_mounts(self.mounts.clone())
+    }
+
+    /// Sends a request to a ready endpoint of a Service, without authorization. `port` may be empty if the Service has only one.
+    ///
+    /// # Errors
+    /// Returns 404 if the Service does not exist, and 503 if it has no reachable endpoint.
+    pub async fn send_to_service(
+        &self,
+        namespace: &str,
+        name: &str,
+        port: &str,
+        request: Request<Body>,
+    ) -> Result<http::Response<Body>, Box<Status>> {
+        let backend = subresources::backend(&self.core, namespace, name, port)?;
+        let uri = request.uri().clone();
+        subresources::forward(request, uri, |outgoing| subresources::send(&self.core, &backend, None, outgoing)).await
     }
 
     /// Exempts the node `name`, whose agent runs in this process, from flow control. Only the first call has an effect.

@@ -33,6 +33,16 @@ impl Bundle {
         Self { client, inventories, owner: Owner::channel(name, peers) }
     }
 
+    /// Lets the bundle change a peer's field if that peer's latest version has the same value. Each object has the name of its peer.
+    pub fn set_peer_targets(&mut self, objects: Vec<(String, Manifest)>) {
+        self.owner.peer_targets = objects;
+    }
+
+    /// Returns the name of its field manager.
+    pub fn manager(&self) -> &str {
+        &self.owner.manager
+    }
+
     /// Adds or updates objects, in dependency order.
     ///
     /// # Errors

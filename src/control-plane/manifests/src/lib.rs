@@ -46,6 +46,7 @@ use tokio::{
 pub use self::{
     bundle::{Bundle, BundleError},
     inventory::ObjectId,
+    ownership::CHANNEL_MANAGER_PREFIX,
 };
 use self::{
     directory::Scan,

@@ -5,10 +5,13 @@ use kube::{
     Api, ResourceExt,
     api::{DynamicObject, Patch, PatchParams},
 };
-use serde_json::json;
+use manifest_file::Manifest;
+use serde_json::{Value, json};
 
 use crate::inventory::MANAGER;
 
+/// The start of the field manager of every channel.
+pub const CHANNEL_MANAGER_PREFIX: &str = "coracle-channel-";
 /// The API server's limit.
 const MANAGER_CHARS_MAX: usize = 128;
 
@@ -17,17 +20,19 @@ pub struct Owner {
     pub manager: String,
     /// The channels whose fields it must not take.
     peers: Vec<String>,
+    /// The objects of the peers' latest versions, with the name of each peer.
+    pub peer_targets: Vec<(String, Manifest)>,
 }
 
 impl Owner {
     pub fn directory() -> Self {
-        Self { manager: MANAGER.to_owned(), peers: Vec::new() }
+        Self { manager: MANAGER.to_owned(), peers: Vec::new(), peer_targets: Vec::new() }
     }
 
     /// `channels` may include `name`.
     pub fn channel(name: &str, mut channels: Vec<String>) -> Self {
         channels.retain(|channel| channel != name);
-        Self { manager: channel_manager(name), peers: channels }
+        Self { manager: channel_manager(name), peers: channels, peer_targets: Vec::new() }
     }
 
     pub fn has_peers(&self) -> bool {
@@ -42,14 +47,25 @@ impl Owner {
         self.peers.iter().any(|peer| has_manager(object, &channel_manager(peer)))
     }
 
-    /// Returns a peer and its field, if an apply has failed because of them.
-    pub fn conflict(&self, error: &kube::Error) -> Option<(String, String)> {
+    /// Returns a peer and its field, if the apply of `manifest` has failed because of them. A peer whose latest version agrees with
+    /// `manifest` does not count, or else two channels could never change a value that they share.
+    pub fn conflict(&self, error: &kube::Error, manifest: &Manifest) -> Option<(String, String)> {
         let kube::Error::Api(status) = error else { return None };
         status.details.as_ref()?.causes.iter().find_map(|cause| {
             // The response names the manager only in the message.
             let peer =
                 self.peers.iter().find(|peer| cause.message.contains(&format!("{:?}", channel_manager(peer))))?;
-            Some((peer.clone(), cause.field.clone()))
+            (!self.agrees(peer, manifest)).then(|| (peer.clone(), cause.field.clone()))
+        })
+    }
+
+    fn agrees(&self, peer: &str, manifest: &Manifest) -> bool {
+        let namespace = |it: &Manifest| it.namespace.clone().unwrap_or_else(|| "default".to_owned());
+        self.peer_targets.iter().any(|(name, target)| {
+            name == peer
+                && (&target.kind, &target.name, namespace(target))
+                    == (&manifest.kind, &manifest.name, namespace(manifest))
+                && are_compatible(&target.object, &manifest.object)
         })
     }
 
@@ -73,8 +89,18 @@ impl Owner {
     }
 }
 
+/// Whether no field has different values in the two.
+fn are_compatible(one: &Value, other: &Value) -> bool {
+    match (one, other) {
+        (Value::Object(one), Value::Object(other)) => {
+            one.iter().all(|(key, value)| other.get(key).is_none_or(|it| are_compatible(value, it)))
+        }
+        _ => one == other,
+    }
+}
+
 fn channel_manager(name: &str) -> String {
-    let manager = format!("coracle-channel-{name}");
+    let manager = format!("{CHANNEL_MANAGER_PREFIX}{name}");
     format!("{manager:.MANAGER_CHARS_MAX$}")
 }
 

@@ -336,7 +336,7 @@ async fn apply(api: Api<DynamicObject>, owner: &Owner, manifest: &Manifest) -> R
     let parameters = PatchParams::apply(&owner.manager).validation_strict();
     if owner.has_peers()
         && let Err(error) = patch(&api, &parameters.clone().dry_run(), manifest).await
-        && let Some((channel, field)) = owner.conflict(&error)
+        && let Some((channel, field)) = owner.conflict(&error, manifest)
     {
         return Err(ApplyError::Conflict { channel, field });
     }

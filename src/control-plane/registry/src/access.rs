@@ -84,6 +84,10 @@ pub fn attributes(user: &UserInfo, verb: Verb, name: Option<&Name>) -> Attribute
     }
 }
 
+pub fn is_mirror(name: &Name) -> bool {
+    name.as_str().split_once('/').is_some_and(|(first, _)| is_host(first))
+}
+
 /// Whether a path component names a registry host. `HOST:PORT` is written `HOST_PORT`. Nothing but `localhost` is also a
 /// valid namespace name.
 fn is_host(component: &str) -> bool {

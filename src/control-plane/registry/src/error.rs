@@ -15,6 +15,7 @@ use crate::AccessError;
 
 /// The reason a request failed. Clients show the message to their users.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
 pub enum Error {
     #[error(transparent)]
     Access(#[from] AccessError),

@@ -48,6 +48,7 @@ use storage::SharedStore;
 pub use self::{
     access::{AccessControl, AccessError},
     backup::{Export, import},
+    error::Error,
     metadata::PREFIX,
     peers::{Member, PeerStream, Peers},
     repository::Blob,
@@ -114,6 +115,15 @@ impl Registry {
     /// Fails on a connection or HTTP protocol error.
     pub fn serve_peer(&self, stream: Box<dyn PeerStream>, from: u64) -> BoxFuture<'static, std::io::Result<()>> {
         self.replicator.clone().serve(stream, from).boxed()
+    }
+
+    /// Returns the user who has last pushed a version of a channel. An earlier release has recorded none.
+    ///
+    /// # Errors
+    /// Fails if the repository's records cannot be read.
+    pub async fn publisher(&self, repository: &str, digest: oci::Digest) -> Result<Option<String>, Error> {
+        let mut repository = self.metadata.get(&names::Name::parse(repository)?).await?;
+        Ok(repository.manifests.remove(&digest).and_then(|record| record.publisher))
     }
 
     fn is_half_full(&self) -> bool {

@@ -2,6 +2,7 @@
 
 use oci::{
     Descriptor, Digest, Manifest,
+    channel::{CONFIG_TYPE, KEEPS_ANNOTATION},
     media_type::{DOCKER_INDEX, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST},
 };
 
@@ -13,15 +14,17 @@ use crate::{
 /// Keeps a manifest's record, and the transaction that writes it, within the store's limits.
 const DESCRIPTORS_MAX: usize = 2000;
 
-/// The annotation with the digests of [`ManifestRecord::keeps`].
-const KEEPS_ANNOTATION: &str = "dev.coracle.keeps";
-
 /// Builds the record of a manifest that was pushed with `content_type` at the Unix time `pushed`. Also returns its
-/// non-distributable layers, which the record omits.
+/// non-distributable layers, which the record omits. `user` is `None` in a repository that has no channels.
 ///
 /// # Errors
 /// Fails unless it is an OCI or Docker image manifest or index. A document that could be read as both is rejected.
-pub fn parse(bytes: &[u8], content_type: Option<&str>, pushed: i64) -> Result<(ManifestRecord, Vec<Blob>), Error> {
+pub fn parse(
+    bytes: &[u8],
+    content_type: Option<&str>,
+    pushed: i64,
+    user: Option<&str>,
+) -> Result<(ManifestRecord, Vec<Blob>), Error> {
     let invalid = |problem: &str| Error::InvalidManifest(problem.to_owned());
     let manifest: Manifest = serde_json::from_slice(bytes).map_err(|error| invalid(&error.to_string()))?;
     if manifest.schema_version != 2 {
@@ -54,6 +57,7 @@ pub fn parse(bytes: &[u8], content_type: Option<&str>, pushed: i64) -> Result<(M
 
     let blob = |descriptor: &Descriptor| Blob { digest: descriptor.digest, size: descriptor.size };
     let (non_distributable, layers): (Vec<&Descriptor>, Vec<_>) = layers.iter().partition(|layer| layer.is_foreign());
+    let is_version = manifest.config.as_ref().is_some_and(|config| config.media_type == CONFIG_TYPE);
     let record = ManifestRecord {
         media_type: media_type.to_owned(),
         size: bytes.len() as u64,
@@ -62,6 +66,7 @@ pub fn parse(bytes: &[u8], content_type: Option<&str>, pushed: i64) -> Result<(M
         subject: manifest.subject.as_ref().map(|subject| subject.digest),
         keeps,
         pushed,
+        publisher: user.filter(|_| is_version).map(str::to_owned),
     };
     Ok((record, non_distributable.into_iter().map(blob).collect()))
 }

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use oci::Digest;
+use oci::{Digest, channel::PREVIOUS_TAG_SUFFIX};
 use serde::{Deserialize, Serialize};
 
 use crate::{error::Error, names::Reference};
@@ -45,6 +45,9 @@ pub struct ManifestRecord {
     pub keeps: Vec<Digest>,
     /// The time of the last push, in Unix seconds.
     pub pushed: i64,
+    /// The user of the last push. Only a version of a channel has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub publisher: Option<String>,
 }
 
 /// A blob that was uploaded, mounted or left by a deleted manifest, and that no manifest has referred to since.
@@ -137,9 +140,22 @@ impl Repository {
         for blob in &record.blobs {
             self.uploads.remove(&blob.digest);
         }
+        if let Some(tag) = tag.filter(|_| record.publisher.is_some()) {
+            self.keep_previous_version(tag, &record);
+        }
         self.manifests.insert(digest, record);
         let previous = tag.and_then(|tag| self.tags.insert(tag.to_owned(), digest));
         Ok(previous.is_some_and(|previous| previous != digest))
+    }
+
+    /// Tags the version that `next` is about to replace, unless both have the same content.
+    fn keep_previous_version(&mut self, tag: &str, next: &ManifestRecord) {
+        // The first blob is the config.
+        let content = |record: &ManifestRecord| record.blobs.get(1).copied();
+        let Ok((current, record)) = self.manifest(&Reference::Tag(tag.to_owned())) else { return };
+        if content(record) != content(next) && !tag.ends_with(PREVIOUS_TAG_SUFFIX) {
+            self.tags.insert(format!("{tag}{PREVIOUS_TAG_SUFFIX}"), current);
+        }
     }
 
     /// Deletes a tag, or a manifest with all its tags and those of its attachments. With `released`, the blobs that only the
@@ -270,6 +286,7 @@ mod tests {
                     subject: Some(digest(subject)),
                     keeps: Vec::new(),
                     pushed: i64::from(recent == 0),
+                    publisher: None,
                 };
                 let tag = (tagged == 0).then(|| number.to_string());
                 repository.add_manifest(digest(number), record, tag.as_deref()).unwrap();

@@ -11,8 +11,13 @@ use axum::{
     body::{Body, to_bytes},
     response::{IntoResponse, Response},
 };
-use fleet::protocol::{CERTIFICATE_PATH, ENROLL_PATH, MESSAGE_BYTES_MAX, REPORT_PATH, SESSION_PATH};
-use http::{Method, Request, StatusCode, header};
+use fleet::{
+    progress::CONFLICT_MESSAGE,
+    protocol::{
+        CERTIFICATE_PATH, ENROLL_PATH, INSTANCE_HEADER, MESSAGE_BYTES_MAX, REPORT_PATH, SERVICES_PATH, SESSION_PATH,
+    },
+};
+use http::{HeaderMap, Method, Request, StatusCode, header};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kube::api::{Patch, PatchParams};
@@ -23,7 +28,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, field};
 
-use crate::{Hub, enrollment, session::Session, tunnel_name};
+use crate::{Hub, enrollment, services, session::Session, tunnel_name};
 
 /// How long a connection may be without a session.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -103,7 +108,7 @@ impl Peer {
         let path = request.uri().path().to_owned();
         let Some(session) = self.session.get() else {
             return match (method, path.strip_prefix(SESSION_PATH)) {
-                (Method::GET, Some(name)) => self.start_session(name).await,
+                (Method::GET, Some(name)) => self.start_session(name, request.headers()).await,
                 (Method::POST, None) if path == ENROLL_PATH => {
                     Ok(Json(enrollment::enroll(&self.hub, request, &self.certificate_digest).await?).into_response())
                 }
@@ -112,6 +117,13 @@ impl Peer {
         };
 
         match (method, path.as_str()) {
+            // The devices must not write data under one name, or lock each other out.
+            (_, path) if session.has_conflict() && (path.starts_with(SERVICES_PATH) || path == CERTIFICATE_PATH) => {
+                return Err(Rejection::unavailable(CONFLICT_MESSAGE));
+            }
+            (_, path) if path.starts_with(SERVICES_PATH) => {
+                return services::forward(&self.hub, &session.site(), request).await;
+            }
             (Method::GET, _) => return self.read_registry(session, request).await,
             (Method::PUT, REPORT_PATH) => session.set_report(read_json(request.into_body()).await?),
             (Method::PUT, CERTIFICATE_PATH) => {
@@ -123,9 +135,10 @@ impl Peer {
         Ok(StatusCode::OK.into_response())
     }
 
-    async fn start_session(&self, name: &str) -> Result<Response, Rejection> {
+    async fn start_session(&self, name: &str, headers: &HeaderMap) -> Result<Response, Rejection> {
+        let instance = headers.get(INSTANCE_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let (session, assignments) =
-            Session::start(&self.hub, name, &self.certificate_digest, self.closed.clone()).await?;
+            Session::start(&self.hub, name, &self.certificate_digest, instance, self.closed.clone()).await?;
         if self.session.set(session).is_ok() {
             // Until now, the name was only the client's claim.
             Span::current().record("site", name);
@@ -139,9 +152,9 @@ impl Peer {
     async fn read_registry(&self, session: &Session, request: Request<Body>) -> Result<Response, Rejection> {
         let path = request.uri().path().to_owned();
         let mut is_allowed = false;
-        for channel in session.channels() {
-            is_allowed =
-                is_allowed || self.hub.versions.contains(&channel, &path).await.map_err(Rejection::unavailable)?;
+        for (name, digest) in session.versions() {
+            is_allowed = is_allowed
+                || self.hub.versions.get(&name, &digest).await.map_err(Rejection::unavailable)?.paths.contains(&path);
         }
         if !is_allowed {
             return Err(Rejection(StatusCode::FORBIDDEN, format!("{path} is not in a channel of this site")));

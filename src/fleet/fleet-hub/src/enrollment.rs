@@ -1,16 +1,17 @@
-//! Creates the Site of a new site. A token never gives access to an existing one.
-
-use std::sync::Arc;
+//! Creates the Site of a new site. Only the token of `coracle site replace` gives access to an existing one.
 
 use axum::body::Body;
 use fleet::{
-    SiteTemplate,
+    Replacement, SiteTemplate,
     protocol::{Enrolled, Enrollment},
 };
 use http::{Request, StatusCode};
 use k8s_openapi::api::core::v1::Secret;
-use kube::Api;
-use serde_json::Value;
+use kube::{
+    Api,
+    api::{Patch, PatchParams},
+};
+use serde_json::{Value, json};
 
 use crate::{
     Hub,
@@ -23,7 +24,7 @@ const TOKEN_USER_PREFIX: &str = "system:bootstrap:";
 const SUFFIX_LENGTH: usize = 8;
 
 /// Repeating a request returns the same Site.
-pub async fn enroll(hub: &Arc<Hub>, request: Request<Body>, certificate_digest: &str) -> Result<Enrolled, Rejection> {
+pub async fn enroll(hub: &Hub, request: Request<Body>, certificate_digest: &str) -> Result<Enrolled, Rejection> {
     let (mut head, body) = request.into_parts();
     let user = hub.config.api.authenticate(&mut head).await.ok();
     let user = user.filter(|user| user.groups.iter().any(|group| group == TOKEN_GROUP));
@@ -33,7 +34,9 @@ pub async fn enroll(hub: &Arc<Hub>, request: Request<Body>, certificate_digest: 
     };
     let template = read_template(hub, token_id).await?;
     let Enrollment { name, may_rename } = read_json(body).await?;
-    hub.start();
+    if let Some(replacement) = template.replaces {
+        return replace(hub, replacement, certificate_digest).await;
+    }
 
     let renamed = format!("{name}-{}", &certificate_digest[certificate_digest.len() - SUFFIX_LENGTH..]);
     for name in [name.clone()].into_iter().chain(may_rename.then_some(renamed)) {
@@ -54,6 +57,24 @@ pub async fn enroll(hub: &Arc<Hub>, request: Request<Body>, certificate_digest: 
 
     let message = format!("another site has the name {name}; choose another with --site-name, or delete that Site");
     Err(Rejection(StatusCode::CONFLICT, message))
+}
+
+async fn replace(
+    hub: &Hub,
+    Replacement { name, placeholder }: Replacement,
+    digest: &str,
+) -> Result<Enrolled, Rejection> {
+    let site = hub.api().get_opt(&name).await?;
+    let Some(site) = site.filter(|site| [&placeholder, digest].contains(&site.spec.certificate_digest.as_str())) else {
+        let message = format!("the token has been used, or its Site {name} has been deleted or replaced again");
+        return Err(Rejection(StatusCode::UNAUTHORIZED, message));
+    };
+
+    let patch =
+        json!({"metadata": {"resourceVersion": site.metadata.resource_version}, "spec": {"certificateDigest": digest}});
+    hub.api().patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+    hub.events.normal(&site, "Replaced", "new hardware has enrolled as this site");
+    Ok(Enrolled { name, cas: (hub.config.cas)() })
 }
 
 async fn read_template(hub: &Hub, token_id: &str) -> Result<SiteTemplate, Rejection> {

@@ -13,6 +13,7 @@ use axum::{
 };
 use fleet::{
     Site,
+    progress::CONFLICT_MESSAGE,
     protocol::{PROXY_PATH, USER_HEADER},
 };
 use http::{HeaderValue, Method, Request, StatusCode, Version, header, request::Parts};
@@ -66,6 +67,9 @@ async fn forward(hub: &Hub, request: Request<Body>) -> Result<Response, Failure>
     };
     hub.config.api.authorize(&attributes).await?;
 
+    if hub.cache.subscribe(&site).is_some_and(|site| site.borrow().status.conflict) {
+        return Err(Failure { code: StatusCode::CONFLICT, message: format!("site {site}: {CONFLICT_MESSAGE}") });
+    }
     let Ok(stream) = hub.config.tunnels.open(&tunnel_name(&site)).await else { return Err(explain(hub, &site).await) };
     let broken = |error: hyper::Error| Failure {
         code: StatusCode::BAD_GATEWAY,

@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, try_join, try_join_all};
 use manifest_file::Manifest;
-use manifests::Bundle;
+use manifests::{Bundle, ObjectId};
 use tower::BoxError;
 
 use crate::{
     Site,
     deployments::{self, Deployments},
-    replicas, workloads,
+    jobs,
+    records::Records,
+    replicas, templates, workloads,
 };
 
 const WORKLOADS: [&str; 7] = ["Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Job", "CronJob", "Pod"];
@@ -28,6 +30,7 @@ const LATE: [&str; 3] = ["APIService", "MutatingWebhookConfiguration", "Validati
 /// The change from one version of a channel to another.
 pub struct Rollout<'a> {
     pub site: &'a Site,
+    pub records: &'a Records,
     pub bundle: Bundle,
     pub objects: Vec<Manifest>,
     /// With the scale that each workload had before the rollout. Empty for the first version.
@@ -41,7 +44,13 @@ pub struct Rollout<'a> {
 impl Rollout<'_> {
     /// Once `superseded` is ready, it no longer waits for the workloads, and fails.
     pub async fn run(&self, superseded: BoxFuture<'_, ()>) -> Result<(), BoxError> {
-        let Self { site, bundle, objects, previous, timeout, .. } = self;
+        let Self { site, records, bundle, previous, timeout, .. } = self;
+        let mut objects = self.objects.clone();
+        templates::add_config_hashes(&site.client, &mut objects).await?;
+        jobs::record_all(records, previous).await?;
+        jobs::record(&site.client, records, &objects).await?;
+        let finished_jobs = jobs::skip_succeeded(records, &mut objects).await?;
+
         let is_kind = |manifest: &Manifest, kinds: &[&str]| kinds.contains(&manifest.kind.as_str());
         let is_new = |manifest: &Manifest| {
             !previous.iter().any(|old| {
@@ -54,14 +63,17 @@ impl Rollout<'_> {
         self.apply(additions).await?;
 
         let mut deployments = Deployments::prepare(site, &workloads, *timeout).await?;
-        self.apply(replicas::keep_running(&site.client, workloads.clone(), objects).await?).await?;
-        let others = try_join_all(workloads.iter().map(|it| workloads::wait(&site.client, it, *timeout)));
+        templates::claim_additions(&site.client, bundle.manager(), &workloads).await?;
+        self.apply(replicas::keep_running(&site.client, jobs::without_ttl(workloads), &objects).await?).await?;
+        let others = try_join_all(objects.iter().map(|it| workloads::wait(site, it, *timeout)));
         let finish = async {
-            tokio::select! {
-                result = try_join(deployments.wait(), others) => result?,
-                () = superseded => return Err("a newer version has replaced it".into()),
+            let waited = tokio::select! {
+                result = try_join(deployments.wait(), others) => result.map(drop),
+                () = superseded => Err("a newer version has replaced it".into()),
             };
-            replace(site, bundle, replicas::keep(&site.client, objects.clone()).await?).await
+            jobs::record(&site.client, records, &objects).await?;
+            waited?;
+            replace(site, bundle, replicas::keep(&site.client, objects.clone()).await?, finished_jobs).await
         };
 
         let Err(error) = finish.await else { return Ok(()) };
@@ -75,14 +87,26 @@ impl Rollout<'_> {
 }
 
 /// Replaces the bundle's objects with those of [`Rollout::previous`]. It does not wait for their Pods.
-pub async fn restore(site: &Site, bundle: &Bundle, previous: Vec<Manifest>) -> Result<(), BoxError> {
-    replace(site, bundle, previous.clone()).await?;
+pub async fn restore(
+    site: &Site,
+    records: &Records,
+    bundle: &Bundle,
+    mut previous: Vec<Manifest>,
+) -> Result<(), BoxError> {
+    templates::add_config_hashes(&site.client, &mut previous).await?;
+    let finished_jobs = jobs::skip_succeeded(records, &mut previous).await?;
+    replace(site, bundle, previous.clone(), finished_jobs).await?;
     try_join_all(previous.iter().map(|manifest| workloads::release_stuck_pods(&site.client, manifest))).await?;
     Ok(())
 }
 
-async fn replace(site: &Site, bundle: &Bundle, manifests: Vec<Manifest>) -> Result<(), BoxError> {
+async fn replace(
+    site: &Site,
+    bundle: &Bundle,
+    manifests: Vec<Manifest>,
+    mut in_use: Vec<ObjectId>,
+) -> Result<(), BoxError> {
     let _guard = site.bundle_lock.lock().await;
-    let in_use = deployments::volume_sources(site, &manifests).await?;
+    in_use.extend(deployments::volume_sources(site, &manifests).await?);
     Ok(bundle.replace(manifests, in_use).await?)
 }

@@ -32,9 +32,9 @@ impl Deployments {
             deployment.metadata.namespace = Some(namespace(manifest).to_owned());
             let app = app_client(site, namespace(manifest), &manifest.name);
             match UnattendedRollout::prepare(&app, &deployment, timeout, node_ready_by).await {
-                // The reader is at the hub, where the command would set the hub's own secret.
+                // The reader is at the hub, where the command alone would set the hub's own secret.
                 Err(missing @ rollout::Error::MissingSecrets { .. }) => {
-                    return Err(format!("{missing} at the site, or with --site").into());
+                    return Err(format!("{missing} at the hub with --sites, or at the site").into());
                 }
                 Err(rollout::Error::Files(FilesError::Unkept { namespace, name, files })) => {
                     let fix = format!("run `coracle files keep {name} -n {namespace}` at the site, or with --site");
@@ -91,11 +91,7 @@ pub async fn amend(site: &Site, manifests: &mut [Manifest]) -> Result<(), BoxErr
 pub async fn volume_sources(site: &Site, manifests: &[Manifest]) -> kube::Result<Vec<ObjectId>> {
     let mut sources = Vec::new();
     for set in Api::<ReplicaSet>::all(site.client.clone()).list(&ListParams::default()).await? {
-        let is_owner = |manifest: &&Manifest| {
-            set.metadata.namespace.as_deref() == Some(namespace(manifest))
-                && set.owner_references().iter().any(|owner| owner.kind == manifest.kind && owner.name == manifest.name)
-        };
-        let Some(owner) = manifests.iter().find(is_owner) else { continue };
+        let Some(owner) = manifests.iter().find(|manifest| is_revision_of(&set, manifest)) else { continue };
         sources.extend(rollout::mounted_by(set).into_iter().map(|(resource, name)| ObjectId {
             group: String::new(),
             resource: resource.to_owned(),
@@ -104,6 +100,11 @@ pub async fn volume_sources(site: &Site, manifests: &[Manifest]) -> kube::Result
         }));
     }
     Ok(sources)
+}
+
+pub fn is_revision_of(set: &ReplicaSet, manifest: &Manifest) -> bool {
+    set.metadata.namespace.as_deref() == Some(namespace(manifest))
+        && set.owner_references().iter().any(|owner| owner.kind == manifest.kind && owner.name == manifest.name)
 }
 
 /// Returns a handle whose events are logged.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::{
     apps::v1::{DaemonSet, Deployment, StatefulSet},
     batch::v1::CronJob,
+    core::v1::PodTemplateSpec,
     networking::v1::Ingress,
 };
 use kube::{
@@ -20,10 +21,11 @@ use rollout::{
     },
     workload::Explicit,
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tower::BoxError;
 
-use crate::{apply::Rollout, deployments::app_client, workloads::namespace};
+use crate::{apply::Rollout, deployments::app_client, templates, workloads::namespace};
 
 /// The guards read a version's objects of these kinds, and do not compare them with the site's.
 const CONTEXT_KINDS: [&str; 2] = ["ConfigMap", "Service"];
@@ -92,9 +94,12 @@ async fn compare(Rollout { site, bundle, objects, .. }: &Rollout<'_>) -> kube::R
                 let manifest = additions.remove(index);
                 let api = Api::namespaced_with(site.client.clone(), namespace(manifest), &resource);
                 // The apply reports an invalid manifest.
-                after.push(
-                    bundle.preview(&api, manifest).await.map_or_else(|_| with_namespace(manifest), |it| json!(it)),
-                );
+                let mut next =
+                    bundle.preview(&api, manifest).await.map_or_else(|_| with_namespace(manifest), |it| json!(it));
+                if templates::with_claimed_additions(&live, bundle.manager(), manifest).is_some() {
+                    replace_template(&mut next, manifest);
+                }
+                after.push(next);
             } else if !bundle.would_prune(&live) {
                 continue;
             }
@@ -105,6 +110,17 @@ async fn compare(Rollout { site, bundle, objects, .. }: &Rollout<'_>) -> kube::R
         after.extend(additions.into_iter().map(with_namespace));
     }
     Ok((Snapshot(before), Snapshot(after)))
+}
+
+/// A preview still has the additions on site, which the apply removes.
+fn replace_template(preview: &mut Value, manifest: &Manifest) {
+    let Some(pointer) = templates::pointer(manifest) else { return };
+    let mut readings =
+        [&manifest.object].into_iter().chain(&manifest.fallback).filter_map(|object| object.pointer(pointer));
+    let template = readings.find(|template| PodTemplateSpec::deserialize(*template).is_ok());
+    if let Some((merged, template)) = preview.pointer_mut(pointer).zip(template) {
+        merged.clone_from(template);
+    }
 }
 
 fn with_namespace(manifest: &Manifest) -> Value {

@@ -1,100 +1,142 @@
-//! The parts of the report that describe the whole site.
+//! Follows the health of the site's workloads, nodes and store.
 
-use std::{collections::BTreeMap, process::Stdio, time::Duration};
+use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 
-use api_client::{Delta, Object, ObjectKey, Reflector};
-use futures::{StreamExt, stream};
-use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
-use kube::{Api, ResourceExt, runtime::watcher::Config};
-use serde::Deserialize;
-use tokio::{
-    process::Command,
-    time::{sleep, timeout},
-};
-use tower::BoxError;
+use api_client::Reflector;
+use futures::future::OptionFuture;
+use k8s_openapi::api::core::v1::Node;
+use kube::{Api, runtime::watcher::Config};
+use manifest_file::Manifest;
+use rollout::app::health::{Assessment, Health, HealthWatch, Id};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::{Site, abbreviate};
+use crate::{Site, abbreviate, workloads::namespace};
 
-/// A workload is reported only if it is still unready after this time, so that an ordinary rollout causes no traffic.
-const SETTLE_DELAY: Duration = Duration::from_secs(5);
-/// The first check waits until the site has started.
-const DOCTOR_DELAY: Duration = Duration::from_secs(60);
-/// Each check writes to the disk, to measure it.
-const DOCTOR_INTERVAL: Duration = Duration::from_secs(6 * 3600);
-const DOCTOR_TIMEOUT: Duration = Duration::from_secs(300);
 /// The length of each list in the report.
-const ITEMS_MAX: usize = 20;
+pub const ITEMS_MAX: usize = 20;
+/// A problem is reported once it has lasted this long, so that a Pod's start causes no traffic and halts no rollout.
+const SETTLE_DELAY: Duration = Duration::from_secs(5);
+/// Each assessment reads all Pods.
+const ASSESSMENT_PAUSE: Duration = Duration::from_millis(250);
+/// The kinds that are a problem if they are missing. A Job may delete itself.
+const LASTING_KINDS: [&str; 5] = ["CronJob", "DaemonSet", "Deployment", "Pod", "StatefulSet"];
 
-pub async fn watch_workloads(site: &Site) {
-    let mut changes = stream::select_all([
-        unready::<Deployment>(site, |it| Some((it.status.as_ref()?.available_replicas, it.spec.as_ref()?.replicas?))),
-        unready::<StatefulSet>(site, |it| Some((it.status.as_ref()?.available_replicas, it.spec.as_ref()?.replicas?))),
-        unready::<DaemonSet>(site, |it| {
-            it.status.as_ref().map(|it| (it.number_available, it.desired_number_scheduled))
-        }),
-    ]);
+#[derive(Default, PartialEq)]
+pub struct Snapshot {
+    /// The workloads and Pods that no other workload controls. `None` until they have been listed.
+    workloads: Option<Vec<Assessment>>,
+    /// The problems of the nodes and the store, which concern every channel.
+    faults: Vec<String>,
+}
 
-    let mut by_kind: BTreeMap<String, BTreeMap<ObjectKey, String>> = BTreeMap::new();
-    while let Some((kind, delta)) = changes.next().await {
-        if !delta.apply_to(by_kind.entry(kind).or_default()) {
-            continue;
-        }
+/// An object of a version, which may be or control a workload.
+pub struct Subject {
+    kind: String,
+    namespace: String,
+    name: String,
+}
 
-        let mut settling = (&mut changes).take_until(Box::pin(sleep(SETTLE_DELAY)));
-        while let Some((kind, delta)) = settling.next().await {
-            delta.apply_to(by_kind.entry(kind).or_default());
-        }
-        let unready = by_kind.values().flat_map(BTreeMap::values).take(ITEMS_MAX).cloned().collect();
-        site.update_report(|report| report.unready = unready);
+impl From<&Manifest> for Subject {
+    fn from(manifest: &Manifest) -> Self {
+        Self { kind: manifest.kind.clone(), namespace: namespace(manifest).to_owned(), name: manifest.name.clone() }
     }
 }
 
-/// The available and the desired Pods of a workload.
-type Counts = (Option<i32>, i32);
+impl Snapshot {
+    /// Returns the health of a workload, or of the one that a custom resource controls.
+    pub fn health_of(&self, subject: &Subject) -> Option<&Health> {
+        let is_subject = |id: &Id| id.kind == subject.kind && id.name == subject.name;
+        let own = self.workloads.iter().flatten().filter(|workload| workload.namespace == subject.namespace);
+        let own =
+            own.filter(|workload| is_subject(&workload.id) || workload.controller.as_ref().is_some_and(is_subject));
+        own.map(|workload| &workload.health).max_by_key(|health| health.state.is_broken())
+    }
 
-fn unready<K: Object>(
+    /// Returns the reasons that a version with these objects does not work.
+    pub fn problems(&self, subjects: &[Subject]) -> Vec<String> {
+        let problem = |subject: &Subject| {
+            let Subject { kind, namespace, name } = subject;
+            match self.health_of(subject) {
+                Some(health) => health.state.is_broken().then(|| format!("{kind} {namespace}/{name} is {health}")),
+                None if self.workloads.is_some() && LASTING_KINDS.contains(&kind.as_str()) => {
+                    Some(format!("{kind} {namespace}/{name} has been deleted"))
+                }
+                None => None,
+            }
+        };
+        subjects.iter().filter_map(problem).chain(self.faults.iter().cloned()).collect()
+    }
+
+    fn all_problems(&self) -> Vec<String> {
+        let broken = self.workloads.iter().flatten().filter(|workload| workload.health.state.is_broken());
+        let broken = broken.map(|it| format!("{} {}/{} is {}", it.id.kind, it.namespace, it.id.name, it.health));
+        self.faults.iter().cloned().chain(broken).take(ITEMS_MAX).map(|problem| abbreviate(&problem)).collect()
+    }
+}
+
+pub async fn follow(site: &Site) {
+    let report = |unready| site.update_report(|report| report.unready = unready);
+    tokio::join!(
+        follow_workloads(site),
+        follow_faults(site),
+        report_problems(site, false, Snapshot::all_problems, report)
+    );
+}
+
+/// Calls `report` with the `problems` whenever they may have changed. Unless the site `had_problems`, new ones must last first.
+pub async fn report_problems(
     site: &Site,
-    counts: fn(&K) -> Option<Counts>,
-) -> stream::BoxStream<'static, (String, Delta<String>)> {
-    let reflector = Reflector::new(Api::<K>::all(site.client.clone()), Config::default(), move |object| {
-        let (available, desired) = counts(&object)?;
-        let available = available.unwrap_or(0);
-        let name = format!("{} {}/{}", K::kind(&()), object.namespace()?, object.name_any());
-        (available < desired).then(|| format!("{name}: {available} of {desired} Pods are available"))
-    });
-    reflector.into_stream().map(|delta| (K::kind(&()).into_owned(), delta)).boxed()
-}
-
-/// It runs in another process, so that the server keeps none of its memory.
-pub async fn run_doctor(site: &Site) {
-    sleep(DOCTOR_DELAY).await;
+    had_problems: bool,
+    problems: impl Fn(&Snapshot) -> Vec<String>,
+    mut report: impl FnMut(Vec<String>),
+) -> Infallible {
+    let mut snapshots = site.health.subscribe();
+    let mut due = had_problems.then(Instant::now);
     loop {
-        let warnings =
-            doctor(site).await.unwrap_or_else(|error| vec![format!("failed to run `coracle doctor`: {error}")]);
-        site.update_report(|report| report.warnings = warnings);
-        sleep(DOCTOR_INTERVAL).await;
+        let found = problems(&snapshots.borrow_and_update());
+        due = (!found.is_empty()).then(|| due.unwrap_or_else(|| Instant::now() + SETTLE_DELAY));
+
+        let pending = due.filter(|due| *due > Instant::now());
+        if pending.is_none() {
+            report(found);
+        }
+        tokio::select! {
+            // The sender is in `site`, so there is no error.
+            _ = snapshots.changed() => {}
+            Some(()) = OptionFuture::from(pending.map(sleep_until)) => {}
+        }
     }
 }
 
-async fn doctor(site: &Site) -> Result<Vec<String>, BoxError> {
-    #[derive(Deserialize)]
-    struct Output {
-        checks: Vec<Finding>,
+async fn follow_workloads(site: &Site) {
+    let mut watch = HealthWatch::new(&site.client, None);
+    loop {
+        let mut workloads = watch.next().await;
+        workloads.retain(|workload| workload.is_top_level);
+        workloads.shrink_to_fit();
+        site.health.send_modify(|snapshot| snapshot.workloads = Some(workloads));
+        sleep(ASSESSMENT_PAUSE).await;
     }
-    #[derive(Deserialize)]
-    struct Finding {
-        check: String,
-        status: String,
-        message: String,
+}
+
+async fn follow_faults(site: &Site) {
+    let mut node_changes = Reflector::new(Api::<Node>::all(site.client.clone()), Config::default(), |node| {
+        let mut conditions = node.status.as_ref()?.conditions.iter().flatten();
+        conditions.any(|it| it.type_ == "Ready" && it.status != "True").then_some(())
+    });
+    let mut alarms = site.store.keyspace().alarm_changes();
+    let mut unready_nodes = BTreeMap::new();
+    loop {
+        tokio::select! {
+            Some(delta) = node_changes.next() => {
+                delta.apply_to(&mut unready_nodes);
+            }
+            Ok(()) = alarms.changed() => {}
+        }
+
+        let alarms = alarms.borrow_and_update().clone();
+        let alarms = alarms.iter().map(|alarm| format!("the store has the alarm {:?}", alarm.kind));
+        let faults = Vec::from_iter(alarms.chain(unready_nodes.keys().map(|node| format!("node {node} is NotReady"))));
+        site.health.send_if_modified(|snapshot| std::mem::replace(&mut snapshot.faults, faults.clone()) != faults);
     }
-
-    let mut command = Command::new("/proc/self/exe");
-    command.args(&site.config.doctor_arguments).stdin(Stdio::null()).kill_on_drop(true);
-    let output = timeout(DOCTOR_TIMEOUT, command.output()).await??;
-
-    let Output { checks } = serde_json::from_slice(&output.stdout)?;
-    // The hub gets the report only once the connection has no problem.
-    let checks = checks.into_iter().filter(|finding| finding.check != "hub");
-    let problems = checks.filter(|finding| matches!(finding.status.as_str(), "warn" | "fail"));
-    Ok(problems.take(ITEMS_MAX).map(|finding| abbreviate(&format!("{}: {}", finding.check, finding.message))).collect())
 }

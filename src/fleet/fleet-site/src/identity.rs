@@ -23,6 +23,9 @@ pub struct Identity {
     pub name: Option<String>,
     /// The last token that the site has had while the hub accepted it. A revoked site enrolls again only with another.
     pub token_id: String,
+    /// The [hardware](crate::Config::hardware) that has enrolled. It only decides a conflict, since a site may be restored on other hardware.
+    #[serde(default)]
+    pub hardware: String,
     /// The hub's CAs, in PEM.
     pub cas: String,
     /// The newest first. The hub has the other until the renewal reaches it, and again if it is restored from a snapshot.
@@ -68,6 +71,11 @@ impl Identity {
         self.certificates.insert(0, Certificate { pem, digest, created: SystemClock.now() });
         Ok(())
     }
+}
+
+/// Returns a random string that only readers of Secrets know.
+pub async fn uid(client: &Client) -> kube::Result<Option<String>> {
+    Ok(secrets(client).get_opt(NAME).await?.and_then(|secret| secret.metadata.uid))
 }
 
 fn secrets(client: &Client) -> Api<Secret> {

@@ -1,9 +1,10 @@
 //! Makes a cluster a site of a hub. It runs on the Raft leader, and keeps its state in the cluster.
 //!
 //! ```text
-//!  uplink ── assignments ──► targets ──► follower, one for each channel ──► download ──► apply, or release
-//!    ▲  └─► access                          │ records
-//!    └──────────── report ◄─────────────────┴── health
+//!  uplink ── assignments ──► targets ──► follower, one for each channel ──► download ──► values ──► apply, or release
+//!    ▲  ├─► access                          │ records        ▲          └─► removal
+//!    │  └─◄ gateway                         │                │
+//!    └──────────── report ◄─────────────────┴──────────── health
 //! ```
 //!
 //! Only `uplink` and `download` need the hub. A version is whole in the site's registry before any of it is applied, and an
@@ -14,17 +15,24 @@
 mod access;
 mod apply;
 mod deployments;
+mod doctor;
 mod download;
 mod follower;
+mod gateway;
 mod guards;
 mod health;
 mod identity;
+mod jobs;
 mod records;
 mod release;
+mod removal;
 mod replicas;
+mod space;
 mod stores;
 mod targets;
+mod templates;
 mod uplink;
+mod values;
 mod workloads;
 
 use std::{path::PathBuf, sync::Arc};
@@ -32,7 +40,7 @@ use std::{path::PathBuf, sync::Arc};
 use api_client::pool::Address;
 use apiserver::ApiServer;
 use auth::UserInfo;
-use component_base::Tasks;
+use component_base::{Entropy, OsEntropy, Tasks};
 use fleet::{Report, protocol::Assignment};
 use fs_utils::disk_budget::DiskBudget;
 use futures::{FutureExt, future::BoxFuture};
@@ -44,10 +52,13 @@ use tokio::{
     time::Instant,
 };
 
+pub use self::uplink::check_hub;
+
 /// The namespace of the site's own objects.
 const NAMESPACE: &str = "kube-system";
 /// The length of one message in the report.
 const MESSAGE_CHARS_MAX: usize = 800;
+const INSTANCE_LENGTH: usize = 12;
 
 /// The settings of a site.
 #[derive(Clone)]
@@ -60,6 +71,8 @@ pub struct Config {
     pub name: String,
     /// Whether the name is only a default.
     pub may_rename: bool,
+    /// Differs between this host and a copy of its disk.
+    pub hardware: String,
     /// The keys of which one must have signed each version.
     pub keys: Option<PublicKeys>,
     /// Whether the hub's users may use the site's API.
@@ -80,6 +93,9 @@ struct Site {
     store: RaftStore,
     tasks: Tasks,
     started: Instant,
+    /// See [`fleet::protocol::INSTANCE_HEADER`].
+    instance: String,
+    health: watch::Sender<health::Snapshot>,
     /// `None` until the hub has been reached.
     assignment: watch::Sender<Option<Assignment>>,
     report: watch::Sender<Report>,
@@ -96,6 +112,8 @@ pub fn run(config: Config, api: ApiServer, store: RaftStore, tasks: Tasks) -> Bo
         store,
         tasks,
         started: Instant::now(),
+        instance: OsEntropy.suffix(INSTANCE_LENGTH),
+        health: watch::Sender::default(),
         assignment: watch::Sender::new(None),
         report: watch::Sender::new(Report { version: apimachinery::VERSION.to_owned(), ..Report::default() }),
         bundle_lock: Mutex::default(),
@@ -105,8 +123,9 @@ pub fn run(config: Config, api: ApiServer, store: RaftStore, tasks: Tasks) -> Bo
         tokio::join!(
             uplink.maintain(&site).boxed(),
             targets::follow(&site, uplink.client()).boxed(),
-            health::watch_workloads(&site).boxed(),
-            health::run_doctor(&site).boxed(),
+            gateway::run(&site, &uplink).boxed(),
+            health::follow(&site).boxed(),
+            doctor::run(&site).boxed(),
         );
     }
     .boxed()

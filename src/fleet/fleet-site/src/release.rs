@@ -7,20 +7,24 @@ use std::pin::pin;
 use http::Request;
 use serde_json::Value;
 use tower::BoxError;
-use upgrade::{HostState, InventoryWatch, Phase, Rollout, Spec, host_state};
+use upgrade::{Host, HostState, InventoryWatch, Phase, Rollout, Spec, host_state};
 
 use crate::{Site, records::Version};
 
-/// Returns once all hosts that are online run the release. `object` is from [`fleet::artifact::release`].
+/// Returns once all hosts that are online run the release. `object` is from [`fleet::artifact::release`], and so is `previous`,
+/// the channel's last release.
 pub async fn install(
     site: &Site,
     channel: &str,
     version: &Version,
     object: &Value,
+    previous: Option<&Value>,
     on_progress: impl Fn(&str),
 ) -> Result<(), BoxError> {
-    let spec: Spec = serde_json::from_value(object["spec"]["upgrade"].clone())?;
-    let spec = Spec { id: format!("{}{} {}", id_prefix(channel), version.digest, version.retry), ..spec };
+    let parse = |object: &Value| serde_json::from_value::<Spec>(object["spec"]["upgrade"].clone());
+    let previous = previous.and_then(|object| parse(object).ok());
+    let spec = parse(object)?;
+    let mut spec = Spec { id: format!("{}{} {}", id_prefix(channel), version.digest, version.retry), ..spec };
 
     let mut watch = pin!(InventoryWatch::new(&site.client));
     let mut is_requested = Rollout::get(&site.client).await?.spec.is_some_and(|current| current.id == spec.id);
@@ -30,6 +34,17 @@ pub async fn install(
         let Some(inventory) = watch.get(&site.store.members()) else { continue };
 
         if !std::mem::replace(&mut is_requested, true) {
+            // A rollback may undo what the channel has installed, but no upgrade on site. Any other release skips a newer host.
+            if let Some(previous) = previous.as_ref().filter(|it| it.release.version() > spec.release.version()) {
+                if let Some(host) =
+                    inventory.hosts.iter().find(|host| !spec.allow_downgrade && is_newer(host, previous))
+                {
+                    let fix = "publish the release with --allow-downgrade";
+                    return Err(format!("{} has been upgraded on site; {fix}", host.name).into());
+                }
+                spec.allow_downgrade = true;
+            }
+
             // The upgrade would skip such a server, and still complete.
             let mut servers = inventory.hosts.iter().filter(|host| host.is_server());
             if let Some(host) =
@@ -61,6 +76,13 @@ pub async fn cancel(site: &Site, channel: &str) -> kube::Result<()> {
         Rollout::request(&site.client, None).await?;
     }
     Ok(())
+}
+
+fn is_newer(host: &Host, spec: &Spec) -> bool {
+    let report = host.report.as_ref();
+    report.is_some_and(|report| {
+        spec.release.package_for(&report.architecture).is_some_and(|it| it.version < report.version)
+    })
 }
 
 fn id_prefix(channel: &str) -> String {

@@ -4,7 +4,7 @@ use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use kube::Client;
 use manifest_file::Manifest;
 
-use crate::workloads::api;
+use crate::workloads::{api, readings};
 
 /// Gives each such workload its current scale.
 pub async fn keep(client: &Client, manifests: Vec<Manifest>) -> kube::Result<Vec<Manifest>> {
@@ -22,7 +22,7 @@ pub async fn keep_running(
         let is_autoscaled = version.iter().any(|autoscaler| scales(autoscaler, manifest));
         let replicas = if is_autoscaled { current.max(1) } else { current };
 
-        for object in [&mut manifest.object].into_iter().chain(&mut manifest.fallback) {
+        for object in readings(manifest) {
             if let Some(spec) = object.get_mut("spec").and_then(|spec| spec.as_object_mut()) {
                 spec.insert("replicas".to_owned(), replicas.into());
             }

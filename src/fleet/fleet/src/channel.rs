@@ -20,6 +20,26 @@ pub struct Channel {
 #[error("invalid channel {0:?}: expected NAME:TAG in lower case, such as shop:stable")]
 pub struct InvalidChannel(String);
 
+impl Channel {
+    /// Returns the name of its [`Rollout`](crate::Rollout). That is `NAME.TAG`, unless another channel could have the same.
+    pub fn object_name(&self) -> String {
+        const SUFFIX_LENGTH: usize = 10;
+        const PREFIX_LENGTH_MAX: usize = 40;
+
+        let is_plain = |part: &str| {
+            part.split('-')
+                .all(|word| !word.is_empty() && word.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit()))
+        };
+        if is_plain(&self.name) && is_plain(&self.tag) {
+            return format!("{}.{}", self.name, self.tag);
+        }
+
+        let text = self.to_string();
+        let prefix = text.to_ascii_lowercase().replace(|it: char| !it.is_ascii_alphanumeric(), "-");
+        format!("{prefix:.PREFIX_LENGTH_MAX$}-{}", crate::short_hash(text.as_bytes(), SUFFIX_LENGTH))
+    }
+}
+
 impl FromStr for Channel {
     type Err = InvalidChannel;
 
@@ -65,5 +85,14 @@ mod tests {
         for text in ["shop", "shop:", ":stable", "Shop:stable", "../shop:stable", "shop:a/b", "shop:a?b", &pinned] {
             assert!(text.parse::<Channel>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn similar_channels_have_different_object_names() {
+        let names = ["shop:stable", "shop:Stable", "a.b:c", "a:b.c", "a/b:c"]
+            .map(|it| it.parse::<Channel>().unwrap().object_name());
+
+        assert_eq!(names[0], "shop.stable");
+        assert_eq!(std::collections::BTreeSet::from(names).len(), 5);
     }
 }

@@ -21,11 +21,10 @@ pub struct Image {
     pub manifests: Vec<(String, Document)>,
 }
 
-/// Returns the image references in an object, wherever it has a Pod spec.
+/// Returns the image references in an object, wherever it has a Pod spec, and that of a SpinApp or a release.
 pub fn references(object: &mut Value) -> Vec<&mut String> {
-    let is_release = artifact::is_release(object);
     let mut fields = Vec::new();
-    if is_release {
+    if artifact::is_release(object) || object["kind"] == "SpinApp" {
         fields.extend(object.pointer_mut("/spec/image"));
     } else {
         collect(object, &mut fields);

@@ -1,9 +1,9 @@
-//! The `Site` resource. Its CRD is created with a hub's first site token, so other clusters do not have it.
+//! The `Site` resource.
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use k8s_openapi::{ClusterResourceScope, Resource, apimachinery::pkg::apis::meta::v1::ObjectMeta};
+use k8s_openapi::{Resource, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -33,8 +33,22 @@ pub struct Site {
 pub struct SiteSpec {
     pub certificate_digest: String,
     pub channels: Vec<Channel>,
+    pub removals: Vec<Removal>,
     pub hold: bool,
     pub retry: String,
+}
+
+/// The request to delete the objects of a channel that a site no longer follows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Removal {
+    /// The channel.
+    pub channel: Channel,
+    /// A site performs each ID once, so a restored hub cannot delete newer data.
+    pub id: String,
+    /// Whether the data of its apps is deleted too.
+    #[serde(default)]
+    pub delete_data: bool,
 }
 
 /// The status of a site. Only the hub writes it.
@@ -49,9 +63,15 @@ pub struct SiteStatus {
     pub server: u64,
     /// Identifies that connection.
     pub session: String,
+    /// The [instance](crate::protocol::INSTANCE_HEADER) that has opened it.
+    pub instance: String,
+    /// The instances before that one, newest first.
+    pub earlier_instances: Vec<String>,
+    /// Whether several devices connect as this site.
+    pub conflict: bool,
     /// The channels and their states, for `kubectl get`.
     pub summary: String,
-    /// The number of unready workloads and warnings, for `kubectl get`.
+    /// The number of degraded channels, unready workloads and warnings, for `kubectl get`.
     pub problems: usize,
     /// The site's last report.
     #[serde(flatten)]
@@ -68,7 +88,7 @@ pub struct Report {
     pub architectures: Vec<String>,
     /// One entry for each channel that it follows.
     pub channels: Vec<ChannelStatus>,
-    /// The Deployments, StatefulSets and DaemonSets that lack available Pods.
+    /// The workloads that do not work, with the reasons.
     pub unready: Vec<String>,
     /// The warnings and failures of `coracle doctor`.
     pub warnings: Vec<String>,
@@ -76,6 +96,7 @@ pub struct Report {
 
 /// A site's progress on one channel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct ChannelStatus {
     /// The channel.
     pub channel: Channel,
@@ -85,7 +106,7 @@ pub struct ChannelStatus {
     /// The digest of the version to which `state` applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// The value of the Site's `retry` that the site has seen.
+    /// The value of the Site's `retry` that the site has seen, or the ID of the channel's [`Removal`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub retry: String,
     /// The progress towards `target`.
@@ -93,9 +114,19 @@ pub struct ChannelStatus {
     /// The reason for `state`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
+    /// The reason that the applied version does not work now.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub problem: String,
+    /// The [revision](crate::grants::Grants::revision) of the site's values that the site has seen.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub values: String,
+    /// The time of the applied version, if the site verifies signatures. It accepts no earlier one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signed_at: Option<Timestamp>,
 }
 
-/// See [`ChannelStatus::state`].
+/// See [`ChannelStatus::state`]. Other releases read it, so new variants are not possible. Users see a
+/// [`SiteState`](crate::progress::SiteState).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ChannelState {
     /// The version was rejected, could not be stored or did not become healthy.
@@ -119,6 +150,18 @@ pub enum ChannelState {
 pub struct SiteTemplate {
     pub labels: BTreeMap<String, String>,
     pub channels: Vec<Channel>,
+    /// The Site that the token's holder takes over, instead of creating one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<Replacement>,
+}
+
+/// A Site that waits for new hardware.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement {
+    /// Its name.
+    pub name: String,
+    /// Its random `certificateDigest` meanwhile. Enrollment replaces that, so the token works once.
+    pub placeholder: String,
 }
 
 impl SiteTemplate {
@@ -133,39 +176,5 @@ impl SiteTemplate {
             "metadata": {"name": name, "labels": self.labels},
             "spec": {"certificateDigest": certificate_digest, "channels": self.channels},
         })
-    }
-}
-
-impl Site {
-    /// The CustomResourceDefinition, as JSON.
-    pub const CRD: &str = include_str!("site.json");
-    /// The name of that.
-    pub const CRD_NAME: &str = "sites.fleet.coracle.dev";
-}
-
-impl Resource for Site {
-    const API_VERSION: &str = "fleet.coracle.dev/v1";
-    const GROUP: &str = "fleet.coracle.dev";
-    const KIND: &str = "Site";
-    const VERSION: &str = "v1";
-    const URL_PATH_SEGMENT: &str = "sites";
-    type Scope = ClusterResourceScope;
-}
-
-impl k8s_openapi::Metadata for Site {
-    type Ty = ObjectMeta;
-
-    fn metadata(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn metadata_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
-    }
-}
-
-impl fmt::Display for ChannelState {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self, formatter)
     }
 }

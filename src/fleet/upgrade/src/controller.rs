@@ -45,7 +45,7 @@ async fn drive(client: &Client, members: &mut watch::Receiver<Vec<Member>>, cloc
             delay = match reconcile(client, spec, inventory, now).await {
                 Ok(()) => {
                     backoff.reset();
-                    until_window_changes(spec, now)
+                    spec.window.as_ref().and_then(|window| window.until_change(now))
                 }
                 Err(error) => {
                     tracing::debug!(%error, "failed to update the status of the upgrade; retrying");
@@ -73,10 +73,4 @@ async fn reconcile(client: &Client, spec: &Spec, inventory: &Inventory, now: Tim
         tracing::info!(phase = ?status.phase, reason = status.message, "the upgrade has a new status");
     }
     Ok(())
-}
-
-fn until_window_changes(spec: &Spec, now: Timestamp) -> Option<Duration> {
-    let period = spec.window.as_ref()?.period(now).ok()?;
-    let change = if now < period.start { period.start } else { period.end };
-    Some(now.duration_until(change).unsigned_abs())
 }

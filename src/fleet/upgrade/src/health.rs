@@ -1,7 +1,7 @@
 //! Decides whether a host is healthy on a new binary.
 //!
 //! It must reach the API, its Node must be Ready, and so must the Pods that were Ready before. The API of a server is its own, and
-//! responds only while that server replicates the store.
+//! responds only while that server replicates the store. A server of a site must also reach the hub, if it did before.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,23 +15,37 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client, ResourceExt, api::ListParams, runtime::watcher};
 use tokio::time::{Instant, sleep_until};
 
-use crate::{Rollout, Trial, rollout::named};
+use crate::{HubCheck, Rollout, Trial, rollout::named};
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// Returns once the host has been healthy for the trial's minimum time. `on_problem` gets the reason whenever it is not.
-pub async fn wait_until_healthy(client: &Client, node: Option<&str>, trial: &Trial, on_problem: impl Fn(&str)) {
+pub async fn wait_until_healthy(
+    client: &Client,
+    node: Option<&str>,
+    hub: Option<&HubCheck>,
+    trial: &Trial,
+    on_problem: impl Fn(&str),
+) {
     let min_ready = Duration::from_secs(trial.min_ready_seconds);
     let mut backoff = RETRY_BACKOFF;
+    on_problem("it does not reach the API");
     loop {
-        on_problem("it does not reach the API");
         while Rollout::get(client).await.is_err() {
+            on_problem("it does not reach the API");
             backoff.wait().await;
         }
 
         match node {
             Some(node) => wait_for_node(client, node, &trial.ready_pods, min_ready, &on_problem).await,
             None => tokio::time::sleep(min_ready).await,
+        }
+        if let Some(check) = hub
+            && let Err(problem) = check(client.clone()).await
+        {
+            on_problem(&format!("it does not reach the hub: {problem}"));
+            backoff.wait().await;
+            continue;
         }
         // A watch that has lost its connection reports no problem.
         if Rollout::get(client).await.is_ok() {

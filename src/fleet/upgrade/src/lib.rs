@@ -30,7 +30,6 @@ mod rollout;
 mod slots;
 mod updater;
 mod watched;
-mod window;
 
 pub use semver::Version;
 
@@ -43,8 +42,7 @@ pub use self::{
     release::{Package, Release, ReleaseError},
     rollout::{HOLD_LABEL, HostId, Outcome, Phase, Progress, Report, Rollout, Spec, Status},
     slots::{Installed, Slots, State, Trial},
-    updater::{BoxError, Identity, Updater, withdraw},
-    window::{Window, WindowError},
+    updater::{BoxError, HubCheck, Identity, Updater, withdraw},
 };
 
 /// Returns the version of this build. Releases for one Kubernetes version differ only in build metadata, which `Ord` compares.

@@ -103,7 +103,7 @@ pub(crate) fn plan(spec: &Spec, hosts: &[Host], previous: &BTreeSet<HostId>, now
     let obstacle = if servers_remain && !missing_voters.is_empty() {
         Some(format!("waiting for {} to be in service", list(&missing_voters, |host| host.name.clone())))
     } else {
-        closed_window(spec, now)
+        spec.window.as_ref().and_then(|window| window.obstacle(now))
     };
 
     if obstacle.is_none() {
@@ -122,14 +122,6 @@ pub(crate) fn plan(spec: &Spec, hosts: &[Host], previous: &BTreeSet<HostId>, now
             let phase = if servers_remain { Phase::Waiting } else { Phase::Pending };
             status(phase, format!("waiting for {}", describe(&blocked)), &[])
         }
-    }
-}
-
-fn closed_window(spec: &Spec, now: Timestamp) -> Option<String> {
-    match spec.window.as_ref()?.period(now) {
-        Ok(period) if period.start <= now => None,
-        Ok(period) => Some(format!("waiting for the maintenance window at {}", period.start)),
-        Err(error) => Some(format!("invalid maintenance window: {error}")),
     }
 }
 

@@ -15,6 +15,7 @@ use std::{
 };
 
 use api_client::Reflector;
+use fleet::Window;
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::{
     Api, Client, ResourceExt,
@@ -25,7 +26,7 @@ use semver::Version;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::{Release, Window};
+use crate::Release;
 
 /// A Node with this label, or with a running Pod that has it, is not upgraded.
 pub const HOLD_LABEL: &str = "coracle.dev/hold-upgrade";

@@ -29,6 +29,8 @@ const STATE_FILE: &str = "state.json";
 /// Not an `fs_utils::mirror`, which would take an earlier launcher's count of a trial's starts for a flipped bit.
 const COPY_FILE: &str = "state-copy.json";
 const PROBLEM_FILE: &str = "problem";
+/// Has the ID of a trial that must reach the hub. It is no part of the state, because an older launcher would drop the field.
+const NEEDS_HUB_FILE: &str = "needs-hub";
 /// A trial that a power cut or a stop has interrupted starts again, unless the new binary seems to be the cause.
 const TRIAL_STARTS_MAX: u32 = 3;
 
@@ -208,6 +210,17 @@ impl Slots {
     /// Returns the last argument of [`Self::set_problem`].
     pub fn problem(&self) -> Option<String> {
         fs::read_to_string(self.dir.join(PROBLEM_FILE)).ok()
+    }
+
+    /// Records that the trial with this ID must reach the site's hub.
+    pub(crate) fn set_needs_hub(&self, id: &str) -> io::Result<()> {
+        files::create_private_dir(&self.dir)?;
+        files::write_private(&self.dir.join(NEEDS_HUB_FILE), id.as_bytes())
+    }
+
+    /// Whether the host reached its site's hub before `trial`.
+    pub fn needs_hub(&self, trial: &Trial) -> bool {
+        fs::read(self.dir.join(NEEDS_HUB_FILE)).is_ok_and(|id| id == trial.id.as_bytes())
     }
 
     /// Deletes all binaries and downloads except `keep`, as far as possible.

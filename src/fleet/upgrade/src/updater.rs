@@ -25,6 +25,9 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 /// The error of a callback.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// Returns the reason that a server of a site does not reach the hub. It gets a client of the site's API.
+pub type HubCheck = Box<dyn Fn(Client) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
 /// A host as the cluster sees it.
 pub struct Identity {
     /// Identifies it in the rollout.
@@ -49,6 +52,8 @@ pub struct Updater {
     pub disk_budget: DiskBudget,
     /// The time that this process took to start its role.
     pub start_time: Duration,
+    /// `None` unless this host is a server of a site.
+    pub hub: Option<HubCheck>,
     /// Checks that a new binary runs and accepts this process's options, and that the current one still does.
     pub preflight: fn(PathBuf) -> BoxFuture<'static, Result<(), BoxError>>,
 }
@@ -132,6 +137,12 @@ impl Updater {
             Some(node) => retry(|| health::ready_pods(client, node)).await,
             None => Default::default(),
         };
+        if let Some(check) = &self.hub
+            && check(client.clone()).await.is_ok()
+        {
+            self.slots.set_needs_hub(&spec.id).map_err(UpdateError::Save)?;
+        }
+
         // The controller does not end the turn of a host that has reported this, so it has to be checked only once more.
         let upgrading = Progress { id: spec.id.clone(), outcome: Outcome::Upgrading };
         publish(&self.identity, Some(&self.report(Some(upgrading)))).await;

@@ -17,6 +17,10 @@ fn main() {
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match words.as_slice() {
         ["exit", code] => process::exit(number(code) as i32),
+        ["exit", code, milliseconds] => {
+            thread::sleep(Duration::from_millis(number(milliseconds)));
+            process::exit(number(code) as i32)
+        }
         ["trap"] => process::abort(),
         ["panic"] => panic!("told to"),
         ["spin"] => spin(None),

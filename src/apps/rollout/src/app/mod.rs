@@ -1,6 +1,8 @@
 //! A common view of Deployments, StatefulSets, DaemonSets and Jobs: their health, routes and data.
 
 pub mod data;
+pub mod health;
+pub mod inventory;
 pub mod locate;
 mod routes;
 pub mod status;
@@ -24,7 +26,7 @@ use serde_json::Value;
 
 pub use self::routes::Routes;
 pub(crate) use self::warnings::REQUESTS_FAILED;
-use self::{data::Data, routes::unless_forbidden};
+use self::{data::Data, health::Summary, routes::unless_forbidden};
 use crate::{Error, task};
 
 /// A workload.
@@ -50,6 +52,7 @@ pub struct App {
     /// The locations of its data.
     pub data: Data,
     selector: LabelSelector,
+    summary: Summary,
 }
 
 /// The number of a workload's Pods.
@@ -76,6 +79,29 @@ impl App {
 
         let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
         let app = Self::list_sets(client, Some(namespace), &by_name).await?.into_iter().next();
+        app.ok_or_else(|| Error::NotFound { namespace: namespace.to_owned(), name: name.to_owned() })
+    }
+
+    /// Gets a workload or a CronJob of a known kind.
+    ///
+    /// # Errors
+    /// Fails if there is none.
+    pub async fn get_of_kind(client: &Client, kind: &str, namespace: &str, name: &str) -> Result<Self, Error> {
+        async fn get<K>(client: &Client, namespace: &str, name: &str) -> kube::Result<Option<App>>
+        where
+            K: api_client::Object<Scope = NamespaceResourceScope> + Debug + Into<App>,
+        {
+            Ok(Api::<K>::namespaced(client.clone(), namespace).get_opt(name).await?.map(K::into))
+        }
+
+        let app = match kind {
+            "Deployment" => get::<Deployment>(client, namespace, name).await?,
+            "StatefulSet" => get::<StatefulSet>(client, namespace, name).await?,
+            "DaemonSet" => get::<DaemonSet>(client, namespace, name).await?,
+            "Job" => get::<Job>(client, namespace, name).await?,
+            "CronJob" => get::<CronJob>(client, namespace, name).await?,
+            _ => None,
+        };
         app.ok_or_else(|| Error::NotFound { namespace: namespace.to_owned(), name: name.to_owned() })
     }
 
@@ -115,10 +141,7 @@ impl App {
             "StatefulSet" => StatefulSet::deserialize(object).ok().map(Self::from),
             "DaemonSet" => DaemonSet::deserialize(object).ok().map(Self::from),
             "Job" => Job::deserialize(object).ok().map(Self::from),
-            "CronJob" => {
-                let CronJob { metadata, spec, .. } = CronJob::deserialize(object).ok()?;
-                Some(Self::new("CronJob", metadata, LabelSelector::default(), spec.job_template.spec?.template))
-            }
+            "CronJob" => CronJob::deserialize(object).ok().map(Self::from),
             _ => None,
         }
     }
@@ -131,7 +154,13 @@ impl App {
         Ok(Selector::try_from(self.selector.clone())?)
     }
 
-    fn new(kind: &'static str, metadata: ObjectMeta, selector: LabelSelector, template: PodTemplateSpec) -> Self {
+    fn new(
+        kind: &'static str,
+        summary: Summary,
+        metadata: ObjectMeta,
+        selector: LabelSelector,
+        template: PodTemplateSpec,
+    ) -> Self {
         let name = metadata.name.unwrap_or_default();
         let containers = template.spec.iter().flat_map(|spec| &spec.containers);
         Self {
@@ -146,6 +175,7 @@ impl App {
             name,
             template,
             selector,
+            summary,
         }
     }
 
@@ -158,16 +188,18 @@ impl App {
 
 impl From<Deployment> for App {
     fn from(deployment: Deployment) -> Self {
+        let summary = Summary::from(&deployment);
         let spec = deployment.spec.unwrap_or_default();
         let status = deployment.status.unwrap_or_default();
         let replicas = Replicas { desired: spec.replicas.unwrap_or(1), ready: status.ready_replicas.unwrap_or(0) };
-        Self::new("Deployment", deployment.metadata, spec.selector, spec.template)
+        Self::new("Deployment", summary, deployment.metadata, spec.selector, spec.template)
             .with_replicas(replicas, status.updated_replicas < status.replicas)
     }
 }
 
 impl From<StatefulSet> for App {
     fn from(set: StatefulSet) -> Self {
+        let summary = Summary::from(&set);
         let mut spec = set.spec.unwrap_or_default();
         let status = set.status.unwrap_or_default();
         let replicas = Replicas { desired: spec.replicas.unwrap_or(1), ready: status.ready_replicas.unwrap_or(0) };
@@ -179,23 +211,25 @@ impl From<StatefulSet> for App {
             let claim = PersistentVolumeClaimVolumeSource { claim_name, read_only: None };
             volumes.push(Volume { name, persistent_volume_claim: Some(claim), ..Volume::default() });
         }
-        Self::new("StatefulSet", set.metadata, spec.selector, spec.template)
+        Self::new("StatefulSet", summary, set.metadata, spec.selector, spec.template)
             .with_replicas(replicas, status.updated_replicas.unwrap_or(0) < status.replicas)
     }
 }
 
 impl From<DaemonSet> for App {
     fn from(set: DaemonSet) -> Self {
+        let summary = Summary::from(&set);
         let spec = set.spec.unwrap_or_default();
         let status = set.status.unwrap_or_default();
         let replicas = Replicas { desired: status.desired_number_scheduled, ready: status.number_ready };
-        Self::new("DaemonSet", set.metadata, spec.selector, spec.template)
+        Self::new("DaemonSet", summary, set.metadata, spec.selector, spec.template)
             .with_replicas(replicas, status.updated_number_scheduled.unwrap_or(0) < status.current_number_scheduled)
     }
 }
 
 impl From<Job> for App {
     fn from(job: Job) -> Self {
+        let summary = Summary::from(&job);
         let workload = job_workload(&job);
         let spec = job.spec.unwrap_or_default();
         let conditions = job.status.and_then(|status| status.conditions).unwrap_or_default();
@@ -205,8 +239,19 @@ impl From<Job> for App {
             ("Suspended", "True") => Some("suspended"),
             _ => None,
         });
-        let app = Self::new("Job", job.metadata, spec.selector.unwrap_or_default(), spec.template);
+        let app = Self::new("Job", summary, job.metadata, spec.selector.unwrap_or_default(), spec.template);
         Self { status: status.unwrap_or("running").to_owned(), data: Data::of(&app.template, &workload), ..app }
+    }
+}
+
+/// It has no selector, so its selector matches all Pods.
+impl From<CronJob> for App {
+    fn from(cron_job: CronJob) -> Self {
+        let summary = Summary::from(&cron_job);
+        let CronJob { metadata, spec, .. } = cron_job;
+        let template = spec.job_template.spec.unwrap_or_default().template;
+        let app = Self::new("CronJob", summary, metadata, LabelSelector::default(), template);
+        Self { status: format!("runs at {}", spec.schedule), ..app }
     }
 }
 

@@ -1,7 +1,9 @@
 //! The health of an app: its revisions, its Pods and their warnings.
 
+use component_base::{Clock, SystemClock};
 use k8s_openapi::api::{
     apps::v1::ReplicaSet,
+    batch::v1::Job,
     core::v1::{Event, Pod},
 };
 use kube::{Client, ResourceExt, api::ListParams};
@@ -9,9 +11,11 @@ use serde::Serialize;
 
 pub use super::warnings::Warning;
 use super::{
-    App, list,
+    App,
+    health::{self, Health, PodWarning, Summary},
+    list,
     routes::{Routes, unless_forbidden},
-    warnings::{self, REQUESTS_FAILED},
+    warnings,
 };
 use crate::{Error, brokers, observer::is_app_event, revisions::number as revision};
 
@@ -19,6 +23,8 @@ use crate::{Error, brokers, observer::is_app_event, revisions::number as revisio
 pub struct Status {
     /// The objects that expose the apps of its namespace.
     pub routes: Routes,
+    /// Whether the app works, and otherwise why not.
+    pub health: Health,
     /// Empty for an app that is no Deployment.
     pub rollout: Rollout,
     /// The Pods of all revisions.
@@ -27,6 +33,8 @@ pub struct Status {
     pub warnings: Vec<Warning>,
     /// A line for each location of its data.
     pub data: Vec<String>,
+    /// Whether it has only Linux containers, which have no access to the databases and stores of Wasm guests.
+    pub is_linux: bool,
 }
 
 /// The state of one Pod.
@@ -51,8 +59,6 @@ pub struct PodRow {
 pub struct Rollout {
     /// The number of the latest revision.
     pub newest: Option<u64>,
-    /// Whether the latest revision's Pods cannot be created, crash or have warnings.
-    pub is_failing: bool,
     /// The latest earlier revision that has ready Pods.
     pub earlier: Option<u64>,
 }
@@ -72,7 +78,13 @@ pub async fn read(client: &Client, app: &App) -> Result<Status, Error> {
         list::<Event>(client, namespace, &of_type_warning),
     );
     let routes = routes?;
-    let pods = pods?;
+    let mut pods = pods?;
+    let mut jobs = Vec::new();
+    if app.kind == "CronJob" {
+        jobs = list::<Job>(client, namespace, &ListParams::default()).await?;
+        jobs.retain(|job| is_owned_by(job, app.uid.as_deref()));
+        pods.retain(|pod| jobs.iter().any(|job| is_owned_by(pod, job.metadata.uid.as_deref())));
+    }
     let mut sets = unless_forbidden(sets)?;
     sets.retain(|set| is_owned_by(set, app.uid.as_deref()));
     sets.sort_by_key(revision);
@@ -82,36 +94,27 @@ pub async fn read(client: &Client, app: &App) -> Result<Status, Error> {
     let mut events = events?;
     events.retain(|event| is_app_event(event, &app.name, &pods) && warnings::is_current(event, &pods, &current));
 
-    let rollout = Rollout::of(&sets, &pods, &events);
+    let owned = sets.iter().map(Summary::from).chain(jobs.iter().map(Summary::from));
+    let owned = Vec::from_iter(owned.chain(pods.iter().map(Summary::from)));
+    let objects = Vec::from_iter([&app.summary].into_iter().chain(&owned));
+    let pod_warnings = Vec::from_iter(events.iter().filter_map(PodWarning::of));
+    let health = health::assess(&objects, &pod_warnings, SystemClock.now()).swap_remove(0).health;
+
+    let rollout = Rollout::of(&sets);
     let rows: Vec<_> = pods.iter().map(|pod| PodRow::new(pod, &sets)).collect();
     let warnings = warnings::summarize(events, &pods);
-    let data = app.data.describe(is_linux(&pods));
+    let is_linux = is_linux(&pods);
+    let data = app.data.describe(is_linux);
 
-    Ok(Status { routes, rollout, pods: rows, warnings, data })
+    Ok(Status { routes, health, rollout, pods: rows, warnings, data, is_linux })
 }
 
 impl Rollout {
-    /// `sets` is sorted by revision, and `events` has the current warnings. The dashboard's `failing.ts` has the same rule.
-    fn of(sets: &[ReplicaSet], pods: &[Pod], events: &[Event]) -> Self {
+    /// `sets` is sorted by revision.
+    fn of(sets: &[ReplicaSet]) -> Self {
         let Some((newest, earlier)) = sets.split_last() else { return Self::default() };
         let is_serving = |set: &&ReplicaSet| set.status.as_ref().and_then(|status| status.ready_replicas) > Some(0);
-
-        // A ready Pod has overcome the warnings of its start.
-        let is_pod_failing = |pod: &Pod| {
-            let mut own = events.iter().filter(|event| event.involved_object.uid == pod.metadata.uid);
-            own.any(|event| !is_ready(pod) || event.reason.as_deref() == Some(REQUESTS_FAILED))
-                || (!is_ready(pod) && restarts(pod) > 0)
-        };
-        let active = pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
-        let mut newest_pods = active.filter(|pod| is_owned_by(*pod, newest.metadata.uid.as_deref()));
-        let mut conditions = newest.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let cannot_create_pods = conditions.any(|it| it.type_ == "ReplicaFailure" && it.status == "True");
-
-        Self {
-            newest: revision(newest),
-            is_failing: cannot_create_pods || newest_pods.any(is_pod_failing),
-            earlier: earlier.iter().rfind(is_serving).and_then(revision),
-        }
+        Self { newest: revision(newest), earlier: earlier.iter().rfind(is_serving).and_then(revision) }
     }
 }
 
@@ -162,48 +165,4 @@ fn is_ready(pod: &Pod) -> bool {
 fn restarts(pod: &Pod) -> i64 {
     let containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
     containers.map(|container| i64::from(container.restart_count)).sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::{from_value, json};
-
-    use super::*;
-    use crate::revisions::REVISION;
-
-    /// Revision 1 serves. Each revision has one Pod, and the Pod of `warned` has a Warning Event.
-    fn rollout(is_newest_ready: bool, warned: u8, reason: &str) -> Rollout {
-        let revisions = [(1, true), (2, is_newest_ready)];
-        let sets: [ReplicaSet; 2] = revisions.map(|(number, is_ready)| {
-            let annotations = json!({REVISION: format!("{number}")});
-            let metadata = json!({"uid": format!("set-{number}"), "annotations": annotations});
-            let status = json!({"replicas": 1, "readyReplicas": u8::from(is_ready)});
-            from_value(json!({"metadata": metadata, "status": status})).unwrap()
-        });
-        let pods: [Pod; 2] = revisions.map(|(number, is_ready)| {
-            let owner = json!({"apiVersion": "", "kind": "", "name": "", "uid": format!("set-{number}")});
-            let metadata = json!({"uid": format!("pod-{number}"), "ownerReferences": [owner]});
-            let ready = if is_ready { "True" } else { "False" };
-            let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
-            from_value(json!({"metadata": metadata, "status": status})).unwrap()
-        });
-        let event = json!({"metadata": {}, "involvedObject": {"uid": format!("pod-{warned}")}, "reason": reason});
-        Rollout::of(&sets, &pods, &[from_value(event).unwrap()])
-    }
-
-    #[test]
-    fn unready_revision_with_a_warning_is_failing() {
-        assert_eq!(rollout(false, 2, "Unhealthy"), Rollout { newest: Some(2), is_failing: true, earlier: Some(1) });
-    }
-
-    #[test]
-    fn ready_revision_is_failing_only_if_its_requests_fail() {
-        assert!(!rollout(true, 2, "Unhealthy").is_failing);
-        assert!(rollout(true, 2, REQUESTS_FAILED).is_failing);
-    }
-
-    #[test]
-    fn failures_of_an_earlier_revision_do_not_count() {
-        assert!(!rollout(false, 1, REQUESTS_FAILED).is_failing);
-    }
 }

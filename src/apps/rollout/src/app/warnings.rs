@@ -68,7 +68,7 @@ pub fn summarize(mut events: Vec<Event>, pods: &[Pod]) -> Vec<Warning> {
     warnings.into_values().collect()
 }
 
-fn last_seen(event: &Event) -> Option<Timestamp> {
+pub fn last_seen(event: &Event) -> Option<Timestamp> {
     let in_series = event.series.as_ref().and_then(|series| series.last_observed_time.as_ref()).map(|time| time.0);
     let last = event.last_timestamp.as_ref().map(|time| time.0);
     in_series.or(last).or(event.event_time.as_ref().map(|time| time.0))

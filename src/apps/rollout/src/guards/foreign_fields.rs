@@ -39,6 +39,11 @@ const DERIVED: [(&str, &[&str]); 4] = [
     ("/spec/containers/0/resources/limits", &["cpu", "memory"]),
 ];
 
+/// Whether a field of the Pod's spec stays.
+pub fn is_kept_in_spec(field: &str) -> bool {
+    KEPT[0].1.contains(&field)
+}
+
 /// Copies the fields that stay from `old` to `new`, and returns their names. Labels stay, because NetworkPolicies select by them.
 pub fn carry_over(old: &Value, new: &mut Value) -> Vec<String> {
     let mut names = Vec::new();

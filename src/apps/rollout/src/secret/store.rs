@@ -59,7 +59,8 @@ impl Store<'_> {
         self.modify(|secret| write.undo(secret, changes)).await
     }
 
-    async fn modify<T>(&self, edit: impl Fn(&mut Secret) -> T) -> Result<T, Error> {
+    /// Edits the Secret, or an empty one, and writes it if that has changed it.
+    pub async fn modify<T>(&self, edit: impl Fn(&mut Secret) -> T) -> Result<T, Error> {
         let name = object_name(&self.0.name);
         let parameters = PostParams::default();
         loop {

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 pub use self::layers::{Layer, drop_layers, list, summary};
-pub(crate) use self::volume::{carry_over, claim_of};
+pub(crate) use self::volume::{carry_over, claim_of, find as find_claim};
 use crate::{AppClient, Error, Progress, revisions, update, workload::Workload};
 
 /// The reason that an app's files stop a change.

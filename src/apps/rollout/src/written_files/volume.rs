@@ -99,7 +99,7 @@ async fn select_name(app: &AppClient) -> Result<String, Error> {
 }
 
 /// Returns the app's claim.
-pub(super) async fn find(app: &AppClient) -> Result<Option<String>, Error> {
+pub(crate) async fn find(app: &AppClient) -> Result<Option<String>, Error> {
     let labelled = ListParams::default().labels(&format!("{LABEL}={}", app.name));
     match app.api::<PersistentVolumeClaim>().list(&labelled).await {
         Ok(claims) => {

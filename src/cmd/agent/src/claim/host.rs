@@ -51,6 +51,11 @@ impl HostId {
         Self { machine: hash(&machine), nics }
     }
 
+    /// Returns a string that differs between a host and its clone. Unlike [`Self::is_same_host`], it also changes with any NIC.
+    pub fn fingerprint(&self) -> String {
+        hash(&format!("{} {:?}", self.machine, self.nics))
+    }
+
     /// One common NIC is enough, because others may be unplugged or have no driver yet.
     pub fn is_same_host(&self, other: &Self) -> bool {
         let has_other_nics = !self.nics.is_empty() && !other.nics.is_empty() && self.nics.is_disjoint(&other.nics);

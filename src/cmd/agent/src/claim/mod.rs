@@ -40,7 +40,7 @@ use tokio::{sync::watch, time::sleep};
 
 pub use gate::Gate;
 use gate::Phase;
-use host::HostId;
+pub use host::HostId;
 use plan::{ANNOTATION, Candidate, Claim, Step};
 
 use crate::{Identity, LocalServer};

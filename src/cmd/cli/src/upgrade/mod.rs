@@ -15,11 +15,12 @@ use cli_base::{
 };
 use client::{channel::PublishOptions, push};
 use component_base::{Clock, Entropy, OsEntropy, SystemClock, errors::printable};
+use fleet::{Window, WindowError};
 use http::Request;
 use images::package::Artifact;
 use server::snapshot::ON_SITE_PATH;
 use signature::PublicKeys;
-use upgrade::{Hold, Host, HostState, Release, ReleaseError, Rollout, Spec, Window, WindowError, host_state};
+use upgrade::{Hold, Host, HostState, Release, ReleaseError, Rollout, Spec, host_state};
 
 use self::progress::Progress;
 use crate::{HostError, member, snapshot};
@@ -120,7 +121,9 @@ impl Upgrade {
             return Ok(channel::publish(&self.cluster, channel, &self.publish, &spec, packages).await?);
         }
         if self.publish.needs_channel() {
-            return Err(CliError::Usage("--no-wait needs --channel; use --detach".to_owned()).into());
+            return Err(
+                CliError::Usage("--no-wait and the options of waves need --channel; use --detach".to_owned()).into()
+            );
         }
 
         let hosts = self.progress().await?.inventory().await.hosts;

@@ -93,7 +93,14 @@ impl Apps {
                 list::print(&scope.cluster.client()?, namespace.as_deref(), format).await
             }
             Self::Status { format, target } => {
-                let (client, app) = target.get().await?;
+                let (namespace, name) = target.resolve().await?;
+                let client = target.scope.cluster.client()?;
+                let app = match App::get(&client, &namespace, &name).await {
+                    Err(missing @ rollout::Error::NotFound { .. }) => {
+                        App::get_of_kind(&client, "CronJob", &namespace, &name).await.map_err(|_| missing)?
+                    }
+                    result => result?,
+                };
                 status::print(&client, &app, format).await
             }
             Self::Logs(command) => command.run().await,
@@ -133,16 +140,27 @@ impl Scope {
         name: Option<&str>,
         environment: Option<&str>,
     ) -> Result<(String, String), ClientError> {
+        self.locate_with(name, environment, || self.cluster.default_namespace())
+    }
+
+    /// Like [`Self::locate`], with `default_namespace` in place of the namespace of the context.
+    pub(crate) fn locate_with(
+        &self,
+        name: Option<&str>,
+        environment: Option<&str>,
+        default_namespace: impl Fn() -> String,
+    ) -> Result<(String, String), ClientError> {
+        let namespace = || self.namespace.clone().unwrap_or_else(&default_namespace);
         let current = match (name, environment) {
             // An invalid project file is an error, because a guess could select an app of another namespace.
             (Some(name), None) if self.namespace.is_some() || !has_project_file() => {
-                return Ok((self.namespace(), name.to_owned()));
+                return Ok((namespace(), name.to_owned()));
             }
             _ => file::current_app(environment)?,
         };
 
         match (name.filter(|name| *name != current.name), environment) {
-            (Some(other), None) => Ok((self.namespace(), other.to_owned())),
+            (Some(other), None) => Ok((namespace(), other.to_owned())),
             (Some(other), Some(environment)) => Err(CliError::Usage(format!(
                 "environment {environment} is the app {}, not {other}; omit the name",
                 current.name
@@ -150,7 +168,7 @@ impl Scope {
             .into()),
             (None, _) => {
                 let namespace = self.namespace.clone().or(current.namespace);
-                Ok((namespace.unwrap_or_else(|| self.cluster.default_namespace()), current.name))
+                Ok((namespace.unwrap_or_else(&default_namespace), current.name))
             }
         }
     }

@@ -6,6 +6,7 @@ use component_base::{Clock, SystemClock, errors::printable};
 use kube::Client;
 use rollout::app::{
     App,
+    health::State,
     status::{self, PodRow, Rollout, Status, Warning},
 };
 use serde_json::json;
@@ -17,12 +18,14 @@ pub(super) async fn print(client: &Client, app: &App, format: Format) -> Result<
     let app_client = events::app_client(client.clone(), &app.namespace, &app.name);
     let layers = async { if app.data.keeps_files { files::list(&app_client).await } else { Ok(Vec::new()) } };
     let (status, layers) = tokio::join!(status::read(client, app), layers);
-    let Status { routes, rollout, pods, warnings, data } = status?;
+    let Status { routes, health, rollout, pods, warnings, data, .. } = status?;
+    let is_failing = health.state == State::Failing;
     let layers = layers?;
     if format.is_json() {
         let mut status = list::to_json(app, &routes);
         status["revision"] = json!(rollout.newest);
-        status["revisionFailing"] = json!(rollout.is_failing);
+        status["revisionFailing"] = json!(is_failing && rollout.newest.is_some());
+        status["health"] = json!(health);
         status["earlierServingRevision"] = json!(rollout.earlier);
         status["data"] = json!(data);
         status["files"] = json!(layers);
@@ -34,7 +37,10 @@ pub(super) async fn print(client: &Client, app: &App, format: Format) -> Result<
     }
 
     print_line(&format!("{}: {}", app.name, app.status));
-    if let Rollout { newest: Some(newest), is_failing: true, earlier: Some(earlier) } = rollout {
+    if health.state.is_broken() {
+        print_line(&printable(&health.to_string()));
+    }
+    if is_failing && let Rollout { newest: Some(newest), earlier: Some(earlier) } = rollout {
         let logs = format!("coracle logs {} -n {}", app.name, app.namespace);
         print_line(&format!("Revision {newest} is failing, and revision {earlier} still serves; see `{logs}`"));
     }

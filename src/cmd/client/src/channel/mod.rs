@@ -1,8 +1,12 @@
 //! `coracle channel`: publishes versions for the sites of a hub, moves their tags, and shows how far they have spread.
 
+mod canary;
 mod directory;
+mod history;
+mod pace;
 mod publish;
 mod spread;
+mod wait;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -11,8 +15,9 @@ use cli_base::{CliError, cluster::ClusterOptions, heading, output::Format};
 use fleet::{Channel, artifact::ArtifactError};
 use signature::{PrivateKey, SigningError};
 
+use self::pace::{Pace, WindowOptions};
 pub use self::publish::Publisher;
-pub(crate) use self::spread::architectures;
+pub(crate) use self::spread::{architectures, summary};
 use crate::ClientError;
 
 /// Subcommands of `coracle channel`.
@@ -34,6 +39,8 @@ pub enum Command {
         #[command(flatten)]
         confirmation: Confirmation,
         #[command(flatten)]
+        window: WindowOptions,
+        #[command(flatten)]
         options: PublishOptions,
         #[command(flatten)]
         cluster: ClusterOptions,
@@ -44,8 +51,13 @@ pub enum Command {
         version: String,
         /// Tag to move, such as stable
         tag: String,
+        /// Promote the version even if it has failed at a site, or works at none of the sites that follow its tag
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         confirmation: Confirmation,
+        #[command(flatten)]
+        window: WindowOptions,
         #[command(flatten)]
         options: PublishOptions,
         #[command(flatten)]
@@ -62,11 +74,34 @@ pub enum Command {
         #[command(flatten)]
         cluster: ClusterOptions,
     },
-    /// Show which sites run a channel's version, which have failed and why, and when each was last seen. Fails if one has failed
+    /// Continue a rollout despite the sites that have halted it, or that it waits for
+    Resume {
+        /// Channel, as NAME:TAG
+        channel: Channel,
+        /// Exit at once, instead of waiting for the rollout
+        #[arg(long)]
+        no_wait: bool,
+        #[command(flatten)]
+        pace: Pace,
+        #[command(flatten)]
+        window: WindowOptions,
+        #[command(flatten)]
+        cluster: ClusterOptions,
+    },
+    /// List the latest versions of a channel, with their publishers and outcomes
+    History {
+        /// Channel, as NAME:TAG
+        channel: Channel,
+        #[command(flatten)]
+        format: Format,
+        #[command(flatten)]
+        cluster: ClusterOptions,
+    },
+    /// Show a channel's rollout, and the state of each site with its reason. Fails if a site has failed or is degraded
     Status {
         /// Channel, as NAME:TAG
         channel: Channel,
-        /// First wait until every connected site has applied the version, has failed or is held
+        /// First wait until the rollout has halted, or every connected site has applied the version, has failed or is held
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
@@ -85,6 +120,11 @@ pub struct PublishOptions {
     /// Exit once the channel has the version, instead of waiting for the connected sites
     #[arg(long, help_heading = heading::FLEET)]
     no_wait: bool,
+    /// Publish Secrets too. They are not encrypted in the registries, so prefer `coracle secret set --sites`
+    #[arg(long, help_heading = heading::FLEET)]
+    allow_secrets: bool,
+    #[command(flatten)]
+    pace: Pace,
 }
 
 /// The option that overrides the guards of the publisher and of the sites.
@@ -124,6 +164,24 @@ pub enum ChannelError {
     NoPrevious(Channel),
     #[error("{0} has no version; publish one with `coracle deploy --channel` or `coracle channel publish`")]
     Empty(Channel),
+    #[error(
+        "the version has the Secret {0}, which the registries of the hub and the sites would store unencrypted; set its values with \
+         `coracle secret set --sites`, or pass --allow-secrets"
+    )]
+    Secret(String),
+    #[error("{0}; to promote the version anyway, pass --force")]
+    Unproven(String),
+    #[error(
+        "the rollout of {channel} has halted: {reason}; publish a fix, or run `coracle channel rollback {channel}` or `coracle channel \
+         resume {channel}`"
+    )]
+    Halted { channel: Channel, reason: String },
+    #[error("no site has followed {0}, so the hub has no history of it")]
+    NoHistory(Channel),
+    #[error("--window: {0}")]
+    Window(#[from] fleet::WindowError),
+    #[error("{channel} is degraded at {count} of its sites")]
+    Degraded { channel: Channel, count: usize },
     #[error("{channel} has failed at {count} of its sites")]
     Failed { channel: Channel, count: usize },
     #[error("some sites are still at work after {seconds} s; see `coracle channel status {channel}`")]
@@ -136,18 +194,29 @@ impl Command {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), ClientError> {
         match self {
-            Self::Publish { path, channel, architecture, timeout, confirmation, options, cluster } => {
+            Self::Publish { path, channel, architecture, timeout, confirmation, window, options, cluster } => {
                 let objects = directory::read(&path, confirmation.yes)?;
-                let publisher = Publisher::new(&cluster, channel, &options)?.confirmed(confirmation.yes);
+                let publisher =
+                    Publisher::new(&cluster, channel, &options)?.confirmed(confirmation.yes).within(&window)?;
                 publisher.publish(objects, &architecture, Duration::from_secs(timeout.into())).await
             }
-            Self::Promote { version, tag, confirmation, options, cluster } => {
+            Self::Promote { version, tag, force, confirmation, window, options, cluster } => {
                 let (name, reference) = parse_version(&version)?;
                 let channel = parse(&format!("{name}:{}", tag.strip_prefix(&format!("{name}:")).unwrap_or(&tag)))?;
-                Publisher::new(&cluster, channel, &options)?.confirmed(confirmation.yes).promote(reference).await
+                let publisher =
+                    Publisher::new(&cluster, channel, &options)?.confirmed(confirmation.yes).within(&window)?;
+                publisher.promote(reference, !force).await
             }
             Self::Rollback { channel, confirmation, options, cluster } => {
                 Publisher::new(&cluster, channel, &options)?.confirmed(confirmation.yes).roll_back().await
+            }
+            Self::Resume { channel, no_wait, pace, window, cluster } => {
+                let options = PublishOptions { no_wait, pace, ..PublishOptions::default() };
+                Publisher::new(&cluster, channel, &options)?.within(&window)?.resume().await
+            }
+            Self::History { channel, format, cluster } => {
+                cluster.reject_site()?;
+                history::print(&cluster.client()?, &channel, format).await
             }
             Self::Status { channel, wait, format, cluster } => {
                 cluster.reject_site()?;
@@ -158,9 +227,9 @@ impl Command {
 }
 
 impl PublishOptions {
-    /// Whether `--no-wait` was given. The key does not count, because the environment may name one for all commands.
+    /// Whether an option was given that has no other use. The key does not count, because the environment may name one for all commands.
     pub fn needs_channel(&self) -> bool {
-        self.no_wait
+        self.no_wait || self.allow_secrets || self.pace.plan() != fleet::plan::Plan::default()
     }
 
     fn read_key(&self) -> Result<Option<PrivateKey>, ClientError> {

@@ -1,131 +1,125 @@
-//! Shows how far the version of a channel has spread, and waits for the sites that are connected.
+//! Shows how far the version of a channel has spread.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::BTreeSet;
 
-use api_client::{Reflector, RequestError};
 use cli_base::{
     CliError,
     output::{Format, print_hint, print_json, print_line},
 };
 use component_base::{Clock, SystemClock, errors::printable};
-use fleet::{Channel, ChannelState, ChannelStatus, Site, artifact::Artifact};
-use indicatif::{ProgressBar, ProgressFinish};
-use jiff::Timestamp;
-use kube::{Api, Client, ResourceExt, api::ListParams, runtime::watcher::Config};
+use fleet::{
+    Channel, Rollout, Site,
+    artifact::Artifact,
+    progress::{self, Progress, SiteState},
+    rollout::{Phase, Status},
+};
+use kube::{Api, Client};
 use serde_json::json;
-use tokio::time::timeout;
 
-use super::ChannelError;
-use crate::{ClientError, push::registry, table::print_table};
+use super::{ChannelError, wait};
+use crate::{ClientError, push::registry, site, table::print_table};
 
-/// The time that a site gets for its download, besides that for its release command and its workloads.
-const DOWNLOAD_ALLOWANCE: Duration = Duration::from_secs(600);
 const SHORT_DIGEST: std::ops::Range<usize> = "sha256:".len().."sha256:".len() + 12;
-/// The number of failed sites that a publishing command names.
-const FAILURES_MAX: usize = 10;
 
-/// One site's progress on the channel.
-#[derive(Debug, Clone, PartialEq)]
-struct Row {
-    site: String,
-    is_connected: bool,
-    last_seen: Option<Timestamp>,
-    retry: String,
-    status: Option<ChannelStatus>,
+/// The state of one version.
+pub struct Spread {
+    pub sites: Vec<Progress>,
+    /// `None` if the hub has not seen the version yet, or the user may not read Rollouts.
+    pub rollout: Option<Status>,
 }
 
-impl Row {
-    fn of(site: &Site, channel: &Channel) -> Option<Self> {
-        site.spec.channels.contains(channel).then(|| Self {
-            site: site.name_any(),
-            is_connected: site.status.connected,
-            last_seen: site.status.last_seen,
-            retry: site.spec.retry.clone(),
-            status: site.status.report.channels.iter().find(|status| status.channel == *channel).cloned(),
-        })
+impl Spread {
+    pub fn of<'a>(
+        sites: impl IntoIterator<Item = &'a Site>,
+        channel: &Channel,
+        digest: &str,
+        rollout: Option<&Status>,
+    ) -> Self {
+        let rollout = rollout.filter(|rollout| rollout.digest() == Some(digest)).cloned();
+        let progress = |site| match &rollout {
+            Some(rollout) => Progress::in_rollout(site, channel, rollout),
+            None => Progress::towards(site, channel, Some(digest)),
+        };
+        let sites = sites.into_iter().filter(|site| site.spec.channels.contains(channel)).map(progress).collect();
+        Self { sites, rollout }
     }
 
-    /// Returns the status if it is about the version `digest`, and follows the last `coracle site resume`.
-    fn status_of(&self, digest: &str) -> Option<&ChannelStatus> {
-        self.status.as_ref().filter(|status| status.target.as_deref() == Some(digest) && status.retry == self.retry)
+    /// Describes a rollout that has several waves or a window, until it is complete.
+    pub fn describe_rollout(&self) -> Option<String> {
+        let Status { phase, wave, waves, message, .. } =
+            self.rollout.as_ref().filter(|it| it.baseline != it.version)?;
+        let position =
+            if *wave == 0 { "before its first wave".to_owned() } else { format!("in wave {wave} of {waves}") };
+        Some(printable(&format!("{phase} {position}: {message}")))
     }
 
-    fn has_failed(&self, digest: &str) -> bool {
-        self.status_of(digest).is_some_and(|status| status.state == ChannelState::Failed)
-    }
-
-    fn is_settled(&self, digest: &str) -> bool {
-        let is_final =
-            |status: &ChannelStatus| !matches!(status.state, ChannelState::Downloading | ChannelState::Applying);
-        self.status_of(digest).is_some_and(is_final)
-    }
-
-    fn state(&self, digest: &str) -> String {
-        match self.status_of(digest) {
-            _ if !self.is_connected && !self.is_settled(digest) => "Offline".to_owned(),
-            Some(status) => status.state.to_string(),
-            None => "Pending".to_owned(),
+    /// Fails if the rollout has halted, or more sites have failed than it allows.
+    fn check(&self, channel: &Channel) -> Result<(), ChannelError> {
+        if let Some(rollout) = self.rollout.as_ref().filter(|rollout| rollout.phase == Phase::Halted) {
+            return Err(ChannelError::Halted { channel: channel.clone(), reason: printable(&rollout.message) });
         }
+
+        let allowed = self.rollout.as_ref().and_then(|it| it.plan.max_failed).map_or(0, |it| it.of(self.sites.len()));
+        let count = self.sites.iter().filter(|site| site.last_state == SiteState::Failed).count();
+        if count > allowed { Err(ChannelError::Failed { channel: channel.clone(), count }) } else { Ok(()) }
     }
 }
 
 /// Prints the state of every site of the channel.
 pub async fn show(client: &Client, channel: &Channel, waits: bool, format: Format) -> Result<(), ClientError> {
-    let version = match Artifact::read(&registry(client).repository(&channel.name), &channel.tag).await {
-        Err(oci::Error::NotFound { .. }) => Err(ChannelError::Empty(channel.clone())),
-        result => result.map_err(ChannelError::from),
-    }?;
+    let version = read_version(client, channel).await?;
     let digest = version.manifest.digest.to_string();
-    let mut rows = Vec::from_iter(list(client).await?.iter().filter_map(|site| Row::of(site, channel)));
-    if waits && !rows.is_empty() {
-        rows = wait(client, channel, &version).await?;
+    let (sites, rollout) = tokio::try_join!(site::list(client), read_rollout(client, channel))?;
+    let mut spread = Spread::of(&sites, channel, &digest, rollout.as_ref());
+    if waits && !spread.sites.is_empty() {
+        spread = wait::until_settled(client, channel, &version, None).await?;
     }
 
     if format.is_json() {
-        let sites = rows.iter().map(|row| {
-            let applied = row.status.as_ref().and_then(|status| status.applied.as_ref());
-            let message = row.status_of(&digest).map_or("", |status| &status.message);
-            json!({"name": row.site, "state": row.state(&digest), "applied": applied, "message": message,
-                "connected": row.is_connected, "lastSeen": row.last_seen})
-        });
-        print_json(&json!({"channel": channel, "digest": digest, "sites": Vec::from_iter(sites)}));
+        let rollout = spread
+            .rollout
+            .as_ref()
+            .map(|it| json!({"phase": it.phase, "wave": it.wave, "waves": it.waves, "message": it.message}));
+        print_json(&json!({"channel": channel, "digest": digest, "rollout": rollout, "sites": spread.sites}));
     } else {
-        print_line(&format!("{channel} is {}: {}\n", short(&digest), summary(&rows, &digest)));
-        print_table(&["SITE", "STATE", "APPLIED", "LAST SEEN", "MESSAGE"], rows.iter().map(|row| cells(row, &digest)));
+        print_line(&format!("{channel} is {}: {}", short(&digest), summary(&spread.sites)));
+        print_line(&spread.describe_rollout().map(|line| line + "\n").unwrap_or_default());
+        print_table(&["SITE", "STATE", "APPLIED", "LAST SEEN", "MESSAGE"], spread.sites.iter().map(cells));
     }
-    Ok(check(&rows, channel, &digest)?)
+
+    spread.check(channel)?;
+    match spread.sites.iter().filter(|site| site.state == SiteState::Degraded).count() {
+        0 => Ok(()),
+        count => Err(ChannelError::Degraded { channel: channel.clone(), count }.into()),
+    }
 }
 
 /// Waits for the version that has just been published, and prints a summary.
-pub async fn follow(client: &Client, channel: &Channel, version: &Artifact) -> Result<(), ClientError> {
-    let sites = list(client).await.map_err(|error| match error {
-        ClientError::Cli(CliError::Request(RequestError::Rejected(reason))) => {
-            CliError::Usage(format!("failed to wait for the sites: {reason}; pass --no-wait")).into()
+pub async fn follow(client: &Client, channel: &Channel, version: &Artifact, request: &str) -> Result<(), ClientError> {
+    let sites = match site::list(client).await {
+        Err(kube::Error::Api(status)) if status.code == 403 => {
+            return Err(
+                CliError::Usage(format!("failed to wait for the sites: {}; pass --no-wait", status.message)).into()
+            );
         }
-        error => error,
-    })?;
+        result => result?,
+    };
     if !sites.iter().any(|site| site.spec.channels.contains(channel)) {
         print_hint(&format!("warning: no site follows {channel}"));
         return Ok(());
     }
 
-    let digest = version.manifest.digest.to_string();
-    let rows = wait(client, channel, version).await?;
-    for row in rows.iter().filter(|row| row.has_failed(&digest)).take(FAILURES_MAX) {
-        print_hint(&printable(&format!("{}: {}", row.site, row.status.as_ref().map_or("", |status| &status.message))));
-    }
-    print_hint(&format!("{channel}: {}", summary(&rows, &digest)));
-    Ok(check(&rows, channel, &digest)?)
+    let spread = wait::until_settled(client, channel, version, Some(request)).await?;
+    site::print_messages(&spread.sites);
+    print_hint(&format!("{channel}: {}", summary(&spread.sites)));
+    Ok(spread.check(channel)?)
 }
 
 /// Returns the architectures of the sites that follow any tag of the channel, since its version may be promoted.
 pub async fn architectures(client: &Client, channel: &Channel) -> Result<Vec<String>, ClientError> {
-    let mut sites = match list(client).await {
+    let mut sites = match site::list(client).await {
         // A publisher needs no access to Sites.
-        Err(ClientError::Cli(CliError::Request(RequestError::Rejected(_)))) => Vec::new(),
+        Err(kube::Error::Api(status)) if status.code == 403 => Vec::new(),
         result => result?,
     };
     sites.retain(|site| site.spec.channels.iter().any(|followed| followed.name == channel.name));
@@ -135,80 +129,39 @@ pub async fn architectures(client: &Client, channel: &Channel) -> Result<Vec<Str
     Ok(reported.into_iter().filter(|it| rollout::linux_pod::ARCHITECTURES.contains(&it.as_str())).collect())
 }
 
-async fn wait(client: &Client, channel: &Channel, version: &Artifact) -> Result<Vec<Row>, ClientError> {
-    let digest = version.manifest.digest.to_string();
-    let followed = channel.clone();
-    let mut changes =
-        Reflector::new(Api::<Site>::all(client.clone()), Config::default(), move |site| Row::of(&site, &followed));
-    let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
-
-    let settle = async {
-        let mut rows = BTreeMap::new();
-        let mut targets = BTreeSet::from([digest.clone()]);
-        while let Some(delta) = changes.next().await {
-            delta.apply_to(&mut rows);
-            if rows.values().all(|row| !row.is_connected || row.is_settled(&digest)) {
-                break;
-            }
-            if !progress.is_hidden() {
-                progress.set_message(summary(rows.values(), &digest));
-            }
-
-            // A target that no site has had before may be a newer version.
-            let known = targets.len();
-            targets.extend(rows.values().filter_map(|row| row.status.as_ref()?.target.clone()));
-            if targets.len() > known {
-                let current = registry(client).repository(&channel.name).manifest(&channel.tag).await?;
-                if current.digest != version.manifest.digest {
-                    return Err(ChannelError::Superseded(channel.clone()));
-                }
-            }
-        }
-        Ok(rows.into_values().collect())
-    };
-
-    let limit = DOWNLOAD_ALLOWANCE + 2 * version.timeout();
-    let timed_out = |_| ChannelError::Timeout { channel: channel.clone(), seconds: limit.as_secs() };
-    Ok(timeout(limit, settle).await.map_err(timed_out)??)
-}
-
-async fn list(client: &Client) -> Result<Vec<Site>, ClientError> {
-    match Api::<Site>::all(client.clone()).list(&ListParams::default()).await {
-        // The cluster has had no site token yet.
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
-        result => Ok(result?.items),
+pub async fn read_version(client: &Client, channel: &Channel) -> Result<Artifact, ChannelError> {
+    match Artifact::read(&registry(client).repository(&channel.name), &channel.tag).await {
+        Err(oci::Error::NotFound { .. }) => Err(ChannelError::Empty(channel.clone())),
+        result => Ok(result?),
     }
 }
 
-fn check(rows: &[Row], channel: &Channel, digest: &str) -> Result<(), ChannelError> {
-    match rows.iter().filter(|row| row.has_failed(digest)).count() {
-        0 => Ok(()),
-        count => Err(ChannelError::Failed { channel: channel.clone(), count }),
+/// Returns `None` if no site has followed the channel, or the user may not read Rollouts.
+pub async fn read_rollout(client: &Client, channel: &Channel) -> kube::Result<Option<Status>> {
+    match Api::<Rollout>::all(client.clone()).get(&channel.object_name()).await {
+        Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => Ok(None),
+        result => Ok(Some(result?.status)),
     }
 }
 
-/// Counts the sites in each state.
-fn summary<'a>(rows: impl IntoIterator<Item = &'a Row>, digest: &str) -> String {
-    let mut counts = BTreeMap::new();
-    for row in rows {
-        *counts.entry(row.state(digest).to_lowercase()).or_insert(0) += 1;
-    }
-
-    let counts = Vec::from_iter(counts.iter().map(|(state, count)| format!("{count} {state}")));
+/// Counts the sites in each state, in alphabetical order.
+pub fn summary(sites: &[Progress]) -> String {
+    let counts =
+        BTreeSet::from_iter(progress::count(sites).into_iter().map(|(state, count)| (state.to_string(), count)));
+    let counts = Vec::from_iter(counts.iter().map(|(state, count)| format!("{count} {}", state.to_lowercase())));
     if counts.is_empty() { "no site follows it".to_owned() } else { counts.join(", ") }
 }
 
-fn cells(row: &Row, digest: &str) -> [String; 5] {
-    let applied = row.status.as_ref().and_then(|status| status.applied.as_deref());
-    let last_seen = match row.last_seen {
-        _ if row.is_connected => "now".to_owned(),
+fn cells(site: &Progress) -> [String; 5] {
+    let last_seen = match site.last_seen {
+        _ if site.connected => "now".to_owned(),
         Some(time) => {
             format!("{} ago", apimachinery::duration::human(SystemClock.now().duration_since(time).as_secs()))
         }
         None => "never".to_owned(),
     };
-    let message = row.status_of(digest).map(|status| status.message.clone()).unwrap_or_default();
-    [row.site.clone(), row.state(digest), applied.map_or("-", short).to_owned(), last_seen, message]
+    let applied = site.applied.as_deref().map_or("-", short).to_owned();
+    [site.name.clone(), site.state.to_string(), applied, last_seen, site.message.clone()]
 }
 
 fn short(digest: &str) -> &str {

@@ -145,6 +145,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
         ("Type a secret of the current directory's app at a prompt", "coracle secret set TOKEN"),
         ("Read one from a file", "cat key.pem | coracle secret set KEY --app shop"),
         ("Set several with one restart", "coracle secret set --env-file .env"),
+        ("Set one for some sites of this hub", "coracle secret set TOKEN --app shop --sites region=north"),
     ]),
     ("secret list", &[("List the secrets of the app shop", "coracle secret list --app shop")]),
     ("secret delete", &[("Delete a secret", "coracle secret delete TOKEN")]),
@@ -241,9 +242,16 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ]),
     ("channel promote", &[
         ("Give the sites of stable the version of canary", "coracle channel promote shop:canary stable"),
+        ("Do that in three waves", "coracle channel promote shop:canary stable --waves 2,20% --soak 15m"),
     ]),
     ("channel rollback", &[
         ("Return to the previous version", "coracle channel rollback shop:stable"),
+    ]),
+    ("channel resume", &[
+        ("Continue a halted rollout", "coracle channel resume shop:stable"),
+    ]),
+    ("channel history", &[
+        ("List the latest versions", "coracle channel history shop:stable"),
     ]),
     ("channel status", &[
         ("Show how far the version has spread", "coracle channel status shop:stable"),
@@ -251,6 +259,21 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("site follow", &[
         ("Make a site a canary", "coracle site follow shop:canary berlin"),
         ("Assign a channel by label", "coracle site follow shop:stable -l region=north"),
+    ]),
+    ("site unfollow", &[
+        ("Remove an app from a site, and keep its data", "coracle site unfollow shop berlin --prune"),
+    ]),
+    ("site replace", &[
+        ("Create the token for a site's new hardware", "coracle site replace berlin > hub-token"),
+    ]),
+    ("site offer", &[
+        ("Let all sites call the hub's app collector", "coracle site offer collector --all"),
+    ]),
+    ("site withdraw", &[
+        ("End that offer", "coracle site withdraw collector --all"),
+    ]),
+    ("site offers", &[
+        ("List the offers of the namespace", "coracle site offers"),
     ]),
     ("site hold", &[
         ("Hold a site from the hub", "coracle site hold berlin"),

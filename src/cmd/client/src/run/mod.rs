@@ -104,7 +104,10 @@ impl Deploy {
         }
         match channel {
             Some(channel) => Box::pin(channel::publish(&run, &channel, &publish)).await,
-            None if publish.needs_channel() => Err(CliError::Usage("--no-wait needs --channel".to_owned()).into()),
+            None if publish.needs_channel() => {
+                Err(CliError::Usage("--no-wait, --allow-secrets and the options of waves need --channel".to_owned())
+                    .into())
+            }
             None => Run { detach: true, ..run }.run().await,
         }
     }

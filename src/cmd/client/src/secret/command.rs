@@ -18,7 +18,10 @@ use rollout::{
 };
 use serde_json::{Value, json};
 
-use super::{SecretError, input};
+use super::{
+    SecretError, input,
+    sites::{SiteSecrets, Sites},
+};
 use crate::{
     ClientError, Scope,
     apps::{current_owner, update::print_result},
@@ -95,6 +98,8 @@ struct Target {
     #[arg(long, value_name = "NAME")]
     environment: Option<String>,
     #[command(flatten)]
+    sites: Sites,
+    #[command(flatten)]
     scope: Scope,
 }
 
@@ -122,6 +127,10 @@ impl Set {
             Some(path) => input::from_file(path)?,
             None => input::from_stdin(self.name.as_deref().unwrap_or_default())?,
         };
+
+        if let Some(secrets) = self.target.at_sites().await? {
+            return secrets.apply(&changes, self.restart.at_sites()?).await;
+        }
 
         // A project that requires a secret needs this command before its first `coracle run`.
         if let Some(local) = local
@@ -152,6 +161,10 @@ impl Set {
 
 impl List {
     async fn run(self) -> Result<(), ClientError> {
+        if let Some(secrets) = self.target.at_sites().await? {
+            return secrets.print(self.format).await;
+        }
+
         let (namespace, app) = self.target.resolve().await?;
         let client = events::app_client(self.target.scope.cluster.client()?, &namespace, &app);
         let secret = Store(&client).get().await?.unwrap_or_default();
@@ -174,6 +187,11 @@ impl List {
 impl Delete {
     async fn run(self) -> Result<(), ClientError> {
         self.names.iter().try_for_each(|name| input::check_name(name))?;
+        let changes: Changes = self.names.iter().map(|name| (name.clone(), None)).collect();
+        if let Some(secrets) = self.target.at_sites().await? {
+            return secrets.apply(&changes, self.restart.at_sites()?).await;
+        }
+
         let (namespace, app) = self.target.resolve().await?;
         let client = events::app_client(self.target.scope.cluster.client()?, &namespace, &app);
 
@@ -194,7 +212,6 @@ impl Delete {
             return Err(SecretError::NotFound { app: app.clone(), name: name.clone() }.into());
         }
 
-        let changes: Changes = self.names.iter().map(|name| (name.clone(), None)).collect();
         let write = apply(&client, &changes, &self.restart).await?;
 
         for name in changes.keys() {
@@ -205,7 +222,33 @@ impl Delete {
     }
 }
 
+impl Restart {
+    /// Returns how long to wait for the sites.
+    fn at_sites(&self) -> Result<Duration, CliError> {
+        if self.skip_release_command {
+            return Err(CliError::Usage(
+                "--skip-release-command has no effect on sites, which always run it".to_owned(),
+            ));
+        }
+        Ok(Duration::from_secs(self.timeout.into()))
+    }
+}
+
 impl Target {
+    /// Returns `None` unless sites are selected.
+    async fn at_sites(&self) -> Result<Option<SiteSecrets>, ClientError> {
+        if !self.sites.is_given() {
+            return Ok(None);
+        }
+        self.scope.cluster.reject_site()?;
+        let client = self.scope.cluster.client()?;
+
+        // As in `coracle deploy --channel`, the namespace of the user's context on the hub means nothing at a site.
+        let (namespace, app) =
+            self.scope.locate_with(self.app.as_deref(), self.environment.as_deref(), || "default".to_owned())?;
+        Ok(Some(SiteSecrets { scopes: self.sites.scopes(&client).await?, client, namespace, app }))
+    }
+
     async fn resolve(&self) -> Result<(String, String), ClientError> {
         self.scope.resolve(self.app.as_deref(), self.environment.as_deref()).await
     }

@@ -2,6 +2,7 @@
 
 mod command;
 mod input;
+mod sites;
 
 use std::path::PathBuf;
 

@@ -133,6 +133,7 @@ pub struct Lifecycle {
 pub fn run(
     data_dir: &Path,
     upgrades: &UpgradeOptions,
+    hub: Option<upgrade::HubCheck>,
     role: impl AsyncFnOnce(Lifecycle) -> Exit,
 ) -> Result<u8, DaemonError> {
     let started = Instant::now();
@@ -142,7 +143,7 @@ pub fn run(
     block_on(systemd::with_watchdog(Box::pin(async {
         let shutdown = shutdown::listen()?;
         let reloads = reload::Requests::listen(is_trial)?;
-        let exit = match upgrades.open(data_dir, is_trial) {
+        let exit = match upgrades.open(data_dir, hub, is_trial) {
             Ok(upgrades) => {
                 let start = UnfinishedStart::record(data_dir);
                 let lifecycle = Lifecycle { shutdown, addresses: AddressTracker::open(data_dir), reloads, upgrades };

@@ -9,6 +9,7 @@ use api_client::pool::Address;
 use clap::{ArgAction, Args};
 use cli_base::{CliError, heading, values};
 use fs_utils::data_dir;
+use futures::FutureExt;
 use server::{LeaderContext, LeaderTask};
 use signature::PublicKeys;
 
@@ -63,14 +64,27 @@ impl HubOptions {
             token_file: self.hub_token_file.clone(),
             name: self.site_name.clone().unwrap_or_else(host_name),
             may_rename: self.site_name.is_none(),
+            hardware: String::new(),
             keys: keys.map_err(|error| CliError::HostConfig(error.into()))?,
             allows_access: self.hub_access,
             download_dir: data_dir.join(data_dir::SERVER).join(DOWNLOAD_DIR),
             disk_budget: Default::default(),
             doctor_arguments: vec!["doctor".into(), "--output=json".into(), "--data-dir".into(), data_dir.into()],
         };
+        let data_dir = data_dir.to_owned();
         Ok(Some(Arc::new(move |LeaderContext { api, store, tasks, disk_budget }| {
-            fleet_site::run(fleet_site::Config { disk_budget, ..config.clone() }, api, store, tasks)
+            // The data directory is a part of it, and may not have existed before.
+            let hardware = ::agent::HostId::read(&data_dir).fingerprint();
+            fleet_site::run(fleet_site::Config { disk_budget, hardware, ..config.clone() }, api, store, tasks)
         })))
+    }
+
+    /// Returns the check with which the trial of an upgrade requires the uplink, or `None` without `--hub`.
+    pub fn check(&self) -> Option<::upgrade::HubCheck> {
+        let hub = Some(self.hub.clone()).filter(|hub| !hub.is_empty())?;
+        Some(Box::new(move |client| {
+            let hub = hub.clone();
+            async move { fleet_site::check_hub(&hub, &client).await }.boxed()
+        }))
     }
 }

@@ -61,12 +61,15 @@ impl Up {
         if self.agent.metered {
             api_client::metered::enable();
         }
-        let result = lifecycle::run(&self.server.data_dir, &self.upgrades, async |lifecycle| {
-            match self.run_roles(lifecycle).await.unwrap_or_else(Exit::from) {
+        let result = lifecycle::run(
+            &self.server.data_dir,
+            &self.upgrades,
+            self.server.hub.check(),
+            async |lifecycle| match self.run_roles(lifecycle).await.unwrap_or_else(Exit::from) {
                 Exit::Shutdown => self.stop_detached_runtime().await.map_or_else(Exit::from, |()| Exit::Shutdown),
                 exit => exit,
-            }
-        });
+            },
+        );
         result.map_err(|error| self.explain_conflict(error))
     }
 

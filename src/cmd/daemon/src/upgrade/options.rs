@@ -12,7 +12,7 @@ use cli_base::{cluster::KubeContext, heading};
 use fs_utils::disk_budget::DiskBudget;
 use futures::{FutureExt, future::BoxFuture};
 use signature::PublicKeys;
-use upgrade::{BoxError, HostId, Identity, Slots, Updater};
+use upgrade::{BoxError, HostId, HubCheck, Identity, Slots, Updater};
 
 use super::{fallback, launcher};
 use crate::{
@@ -37,6 +37,7 @@ pub struct UpgradeOptions {
 pub struct Upgrades {
     keys: Option<PublicKeys>,
     slots: Slots,
+    hub: Option<HubCheck>,
     is_trial: bool,
     opened_at: Instant,
     start_time: Duration,
@@ -47,13 +48,14 @@ impl UpgradeOptions {
     ///
     /// # Errors
     /// Fails if a file is unreadable or has no key.
-    pub fn open(&self, data_dir: &Path, is_trial: bool) -> Result<Upgrades, DaemonError> {
+    pub fn open(&self, data_dir: &Path, hub: Option<HubCheck>, is_trial: bool) -> Result<Upgrades, DaemonError> {
         fallback::cancel_timeout();
 
         let keys = (!self.upgrade_key_file.is_empty()).then(|| PublicKeys::read(&self.upgrade_key_file));
         Ok(Upgrades {
             keys: keys.transpose().map_err(DaemonError::UpgradeKey)?,
             slots: Slots::new(data_dir),
+            hub,
             is_trial,
             opened_at: Instant::now(),
             start_time: Duration::ZERO,
@@ -90,7 +92,7 @@ impl Upgrades {
 
     /// Resolves when the process has to restart for an upgrade. Poll this only once the role has started.
     pub fn run(self, identity: Identity, disk_budget: DiskBudget) -> BoxFuture<'static, Exit> {
-        let Self { keys, slots, is_trial, start_time, .. } = self;
+        let Self { keys, slots, hub, is_trial, start_time, .. } = self;
         async move {
             if is_trial {
                 if let Some(trial) = slots.load().ok().and_then(|state| state.trial) {
@@ -98,12 +100,14 @@ impl Upgrades {
                         tracing::warn!(%error, "failed to enable the count of failed starts");
                     }
                     let on_problem = |problem: &str| slots.set_problem(problem);
-                    upgrade::wait_until_healthy(&identity.client, identity.node.as_deref(), &trial, on_problem).await;
+                    let hub = hub.as_ref().filter(|_| slots.needs_hub(&trial));
+                    upgrade::wait_until_healthy(&identity.client, identity.node.as_deref(), hub, &trial, on_problem)
+                        .await;
                     return Exit::TrialPassed;
                 }
             } else if let Some(keys) = keys {
                 let state = slots.open(fallback::running().as_ref());
-                Updater { identity, keys, slots, disk_budget, start_time, preflight }.run(state).await;
+                Updater { identity, keys, slots, disk_budget, start_time, hub, preflight }.run(state).await;
                 return Exit::Reload;
             } else if slots.has_state() {
                 slots.open(fallback::running().as_ref());

@@ -133,11 +133,12 @@ impl Startup {
         self.tasks.spawn_graceful("snapshots", task);
     }
 
-    pub(super) fn hub(&self, api: &ApiServer) -> Arc<Hub> {
+    pub(super) fn hub(&self, api: &ApiServer, registry: Arc<Registry>) -> Arc<Hub> {
         let pki = self.pki.clone();
         Hub::new(fleet_hub::Config {
             api: api.clone(),
             store: self.store.clone(),
+            registry,
             tunnels: self.tunnels.clone(),
             rotations: pki.subscribe(),
             cas: Box::new(move || pki.keyring().bundle(KeyName::Cluster)),

@@ -197,7 +197,7 @@ pub async fn run(config: Config, cleanup: &Cleanup, on_waiting: OnWaiting) -> Re
     let api = startup.start_api_server(network, node_address, pending_api, snapshots.clone()).await?;
     migration::reconcile(&record, &startup.dirs.server, &api, &startup.store).await?;
     let api = image_registry::mount(&api, &registry, startup.config.compile_service.clone());
-    let hub = dispatcher.hub.get_or_init(|| startup.hub(&api)).clone();
+    let hub = dispatcher.hub.get_or_init(|| startup.hub(&api, registry.clone())).clone();
     api_ready.send_replace(Some(api.with_mount(fleet::protocol::PROXY_PATH, hub.proxy())));
     startup.tasks.spawn("registry", registry.run_maintenance());
     startup.start_failover(&api, network, holder, is_new_cluster);

@@ -15,7 +15,7 @@ use storage::StoreError;
 use super::{CONTENT_DIGEST, Context, blobs};
 use crate::{
     PATH,
-    access::Verb,
+    access::{self, Verb},
     error::Error,
     maintenance::{RELEASE_RETENTION, UPLOAD_RETENTION},
     manifest,
@@ -47,7 +47,9 @@ pub async fn put(context: &Context<'_>, name: &Name, reference: &Reference, body
         },
     };
 
-    let (mut record, non_distributable) = manifest::parse(&bytes, context.header(header::CONTENT_TYPE), context.now())?;
+    let user = (!access::is_mirror(name)).then_some(context.user.name.as_str());
+    let content_type = context.header(header::CONTENT_TYPE);
+    let (mut record, non_distributable) = manifest::parse(&bytes, content_type, context.now(), user)?;
     let mut current = registry.metadata.get(name).await?;
     // A client may push them anyway, for a site without internet access.
     record.blobs.extend(non_distributable.into_iter().filter(|layer| current.blob(layer.digest).is_ok()));

@@ -3,15 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use api_client::pool::{Address, ClientCertificate, DialError, connect_tls};
+use axum::body::Body;
 use bytes::Bytes;
 use fleet::protocol::{ALPN, MESSAGE_BYTES_MAX};
 use http::{Request, Response, StatusCode, Uri, header, request};
 use http_body_util::{BodyExt, Limited};
 use hyper::{body::Incoming, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use kube::client::Body;
-use net_utils::tls::CaMismatch;
-use rustls::{ClientConfig, client::Resumption};
+use net_utils::tls::{self, CaMismatch, CertificateCheck};
+use rustls::client::Resumption;
 use serde::Serialize;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -50,15 +50,17 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to the first of `servers` that is reachable. `tls` verifies it.
+    /// Connects to the first of `servers` that is reachable. `verifier` checks it, except that a certificate may not be valid
+    /// yet, because a device without a clock starts in the past.
     pub async fn open(
         servers: &[Address],
-        mut tls: ClientConfig,
+        verifier: Arc<dyn CertificateCheck>,
         certificate: &Certificate,
     ) -> Result<Self, UplinkError> {
         let resolver = ClientCertificate::default();
         resolver.set(&certificate.pem, &certificate.pem).map_err(UplinkError::failed)?;
-        tls.client_auth_cert_resolver = Arc::new(resolver);
+        let mut tls =
+            tls::client_config(tls::ignoring_not_before(verifier)).with_client_cert_resolver(Arc::new(resolver));
         tls.alpn_protocols = vec![ALPN.to_vec()];
         tls.resumption = Resumption::disabled();
         let tls = Arc::new(tls);

@@ -1,22 +1,21 @@
 //! Keeps the site's one connection to its hub: enrolls, receives assignments, sends reports and renews the certificate.
 
 mod connection;
+mod enrollment;
 
-use std::{future::pending, io, sync::Arc, time::Duration};
+use std::{future::pending, io, time::Duration};
 
-use api_client::pool;
-use bootstrap_token::JoinToken;
+use api_client::pool::Address;
+use axum::body::Body;
 use component_base::{Backoff, errors::error_chain};
-use fleet::protocol::{
-    Assignment, CERTIFICATE_PATH, ENROLL_PATH, Enrolled, Enrollment, MESSAGE_BYTES_MAX, REPORT_PATH, SESSION_PATH,
-};
+use fleet::protocol::{ASSIGNMENT_BYTES_MAX, Assignment, CERTIFICATE_PATH, INSTANCE_HEADER, REPORT_PATH, SESSION_PATH};
 use futures::{StreamExt, TryStreamExt};
-use http::{Request, header};
+use http::Request;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use kube::{Client, client::Body};
-use net_utils::tls::{TrustBundle, pinned_client_config};
+use kube::Client;
+use net_utils::tls::TrustBundle;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -28,8 +27,16 @@ use tokio_util::{
 use tower::BoxError;
 use tracing::{Instrument, Span, field};
 
-use self::connection::{Connection, Sender, UplinkError};
-use crate::{Site, abbreviate, access, identity::Identity, records::set_connection_problem};
+pub use self::connection::Sender;
+use self::{
+    connection::{Connection, UplinkError},
+    enrollment::{enroll, is_clone, read_token, record_token},
+};
+use crate::{
+    Site, abbreviate, access,
+    identity::Identity,
+    records::{connection_problem, set_connection_problem},
+};
 
 /// Its jitter spreads the sites of a hub that has restarted.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
@@ -49,14 +56,19 @@ impl Uplink {
     /// Returns a client of the hub's registry. Its requests wait for a session.
     pub fn client(&self) -> Client {
         let senders = self.sender.subscribe();
-        let service = tower::service_fn(move |request| {
+        let service = tower::service_fn(move |request: Request<kube::client::Body>| {
             let mut senders = senders.clone();
             async move {
                 let sender = senders.wait_for(Option::is_some).await?.clone();
-                sender.ok_or_else(|| BoxError::from("the hub is not connected"))?.send(request).await
+                sender.ok_or_else(|| BoxError::from("the hub is not connected"))?.send(request.map(Body::new)).await
             }
         });
         Client::new(service, "default")
+    }
+
+    /// Returns `None` while there is no session.
+    pub fn sender(&self) -> Option<Sender> {
+        self.sender.borrow().clone()
     }
 
     pub async fn maintain(&self, site: &Site) {
@@ -113,39 +125,32 @@ impl Uplink {
         tracing::info!("connected to the hub");
         set_connection_problem(&site.client, "").await;
         self.sender.send_replace(Some(sender.clone()));
-        tokio::select! {
+        let result = tokio::select! {
             result = receive_assignments(site, identity, assignments) => result,
             result = send_reports(site, sender) => result,
             result = serve_access(site, sender) => result,
-        }
+        };
+        record_token(site).await?;
+        result
     }
 }
 
-fn read_token(site: &Site) -> Result<JoinToken, UplinkError> {
-    let missing = || UplinkError::Rejected("this site has not enrolled; set --hub-token-file".to_owned());
-    let path = site.config.token_file.as_ref().ok_or_else(missing)?;
-    let unusable = |cause: String| UplinkError::failed(format!("--hub-token-file {}: {cause}", path.display()));
-    let text = fs_utils::text::read(path).map_err(|error| unusable(error.to_string()))?;
-    text.parse::<JoinToken>().map_err(|error| unusable(error.to_string()))
-}
+/// Checks that this server reaches the hub, and that the site's leader is connected.
+///
+/// # Errors
+/// Returns the reason if not.
+pub async fn check_hub(hub: &[Address], client: &Client) -> Result<(), String> {
+    let check = async {
+        let identity = Identity::read(client).await?;
+        let certificate = identity.certificates.first().ok_or("the site has not enrolled")?;
+        let connection = Connection::open(hub, TrustBundle::from_pem(&identity.cas)?, certificate).await?;
+        // A session would displace that of the leader. Without one, the hub rejects the request, which is a response too.
+        connection.sender.send(Request::get(REPORT_PATH).body(Body::empty())?).await?;
 
-async fn enroll(site: &Site, mut identity: Identity, token: &JoinToken) -> Result<(), UplinkError> {
-    // The certificate is stored first, so that a repeated request finds the Site of an earlier one.
-    if identity.certificates.is_empty() {
-        identity.renew().map_err(UplinkError::failed)?;
-        identity.write(&site.client).await.map_err(UplinkError::failed)?;
-    }
-
-    let (tls, _) = pinned_client_config(token.ca_hash());
-    let connection = Connection::open(&site.config.hub, tls, &identity.certificates[0]).await?;
-    let request = Request::post(ENROLL_PATH).header(header::AUTHORIZATION, format!("Bearer {token}"));
-    let enrollment = Enrollment { name: site.config.name.clone(), may_rename: site.config.may_rename };
-    let response = connection.sender.send_json(request, &enrollment).await?;
-    let Enrolled { name, cas } = serde_json::from_slice(&response).map_err(UplinkError::failed)?;
-
-    tracing::info!(site = name, "enrolled with the hub");
-    let identity = Identity { name: Some(name), token_id: token.id().to_owned(), cas, ..identity };
-    identity.write(&site.client).await.map_err(UplinkError::failed)
+        let problem = connection_problem(client).await?;
+        if problem.is_empty() { Ok(()) } else { Err(BoxError::from(problem)) }
+    };
+    check.await.map_err(|error| error_chain(&*error))
 }
 
 /// Tries each certificate. Also returns whether the hub has accepted the newest.
@@ -155,12 +160,12 @@ async fn open_session(
     name: &str,
 ) -> Result<(Connection, Incoming, bool), UplinkError> {
     let cas = TrustBundle::from_pem(&identity.cas).map_err(UplinkError::failed)?;
-    let tls = pool::tls(cas, Arc::default());
 
     let mut reason = String::new();
     for (index, certificate) in identity.certificates.iter().enumerate() {
-        let connection = Connection::open(&site.config.hub, (*tls).clone(), certificate).await?;
-        match connection.sender.call(Request::get(format!("{SESSION_PATH}{name}")), Body::empty()).await {
+        let connection = Connection::open(&site.config.hub, cas.clone(), certificate).await?;
+        let request = Request::get(format!("{SESSION_PATH}{name}")).header(INSTANCE_HEADER, &site.instance);
+        match connection.sender.call(request, Body::empty()).await {
             Ok(response) => return Ok((connection, response.into_body(), index == 0)),
             Err(UplinkError::Rejected(message)) => reason = message,
             Err(error) => return Err(error),
@@ -169,10 +174,10 @@ async fn open_session(
     Err(UplinkError::Rejected(format!("{reason}; to enroll again, put a new token in --hub-token-file")))
 }
 
-/// Returns `Ok` after it has renewed the certificate.
+/// Returns `Ok` after it has changed the identity.
 async fn receive_assignments(site: &Site, mut identity: Identity, body: Incoming) -> Result<(), UplinkError> {
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
-    let mut lines = FramedRead::new(reader, LinesCodec::new_with_max_length(MESSAGE_BYTES_MAX));
+    let mut lines = FramedRead::new(reader, LinesCodec::new_with_max_length(ASSIGNMENT_BYTES_MAX));
     while !identity.needs_renewal() {
         let line = tokio::select! {
             line = lines.next() => line.ok_or_else(|| UplinkError::failed("the hub has closed the session"))?,
@@ -184,6 +189,15 @@ async fn receive_assignments(site: &Site, mut identity: Identity, body: Incoming
         if assignment.cas != identity.cas && TrustBundle::from_pem(&assignment.cas).is_ok() {
             identity.cas.clone_from(&assignment.cas);
             identity.write(&site.client).await.map_err(UplinkError::failed)?;
+        }
+        if assignment.conflict && is_clone(site, &identity) {
+            let enrolled = async { enroll(site, Identity::default(), &read_token(site)?).await };
+            match enrolled.await {
+                Ok(()) => return Ok(()),
+                Err(error) => {
+                    tracing::warn!(%error, "this device is a clone of another site, and failed to enroll as its own")
+                }
+            }
         }
         site.assignment.send_replace(Some(assignment));
     }

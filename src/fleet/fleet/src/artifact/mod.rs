@@ -1,7 +1,9 @@
 //! A version of a channel: an OCI artifact with a tarball of manifests, as `flux push artifact` creates it.
 //!
-//! Versions are ordered by their creation time, and a site never applies an earlier one than it has. So a rollback is a new manifest
-//! with the old content and a later time. A signature covers the channel's name, the time and the content.
+//! A signature covers the channel's name, the version's time and its content. A site that verifies signatures never applies an earlier
+//! version than it has, so a rollback is a new manifest with the old content and a later time. The time is a logical clock: a publisher
+//! chooses one after those of the channel's versions, whatever its own clock is. Other sites use the order of the hub's
+//! [`Rollout`](crate::Rollout).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +19,10 @@ use image_reference::Reference;
 use jiff::Timestamp;
 use k8s_openapi::Resource;
 use manifest_file::{Manifest, directory};
-use oci::{ANNOTATION_CREATED, Content, Descriptor, Digest, Document, Repository};
+use oci::{
+    ANNOTATION_CREATED, Content, Descriptor, Digest, Document, Repository,
+    channel::{CONFIG_TYPE, KEEPS_ANNOTATION},
+};
 use serde_json::{Value, json};
 use signature::{PrivateKey, PublicKeys, SigningError};
 
@@ -29,14 +34,11 @@ const CONFIG: &[u8] = b"{}";
 pub const CONTENT_BYTES_MAX: usize = 32 << 20;
 /// The kind of an object that names a release of Coracle. It exists only in artifacts.
 const RELEASE_KIND: &str = "Release";
-const CONFIG_TYPE: &str = "application/vnd.cncf.flux.config.v1+json";
 const CONTENT_TYPE: &str = "application/vnd.cncf.flux.content.v1.tar+gzip";
 const FILE_NAME: &str = "manifests.yaml";
 const SIGNATURE: &str = "dev.coracle.signature";
 /// Present if the publisher has passed `--yes`. In a signed version, its value is a second signature.
 const CONFIRMATION: &str = "dev.coracle.confirmation";
-/// The digests of the images, which a cluster registry keeps as long as the artifact.
-const KEEPS: &str = "dev.coracle.keeps";
 const TIMEOUT: &str = "dev.coracle.timeout-seconds";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -63,8 +65,8 @@ pub enum ArtifactError {
     #[error("the image {0} has no digest, so the version's signature does not cover it")]
     Unpinned(String),
     #[error(
-        "the version is from {created}, and this site has one from {applied}; to go back, publish it again or use `coracle \
-         channel rollback`"
+        "the version is from {created}, and this site has one from {applied}; to go back, sign it again with `coracle \
+         channel promote NAME:TAG TAG --signing-key-file`"
     )]
     Older { created: Timestamp, applied: Timestamp },
 }
@@ -113,7 +115,7 @@ impl Artifact {
         let digests: Vec<&str> = images.iter().filter_map(Reference::digest).collect();
         let mut annotations = BTreeMap::from([
             (ANNOTATION_CREATED, stamp.created.to_string()),
-            (KEEPS, digests.join(",")),
+            (KEEPS_ANNOTATION, digests.join(",")),
             (TIMEOUT, stamp.timeout.as_secs().to_string()),
         ]);
         let statement = statement(stamp.name, stamp.created, &content);
@@ -154,6 +156,11 @@ impl Artifact {
     /// See [`Stamp::is_confirmed`]. [`Self::admit`] checks that the signer has confirmed it.
     pub fn is_confirmed(&self) -> bool {
         self.manifest.annotations.contains_key(CONFIRMATION)
+    }
+
+    /// Returns the digest of the tarball, which stays the same if the version is stamped again.
+    pub fn content_digest(manifest: &Document) -> Option<Digest> {
+        manifest.layers.first().map(|layer| layer.digest)
     }
 
     /// Whether it has a signature, which may be invalid.

@@ -4,6 +4,7 @@
 //!   Download ─► Store (pending) ─► Apply ─► Retain ─► Store (applied)
 //!      │                             └─► Restore ─► Store (failure)
 //!      └─► Install (a release of Coracle) ─► Retain, or Store (failure)
+//!   Remove ─► Store (removed)
 //! ```
 //!
 //! A pass starts with [`Machine::start`], and continues while [`Machine::handle`] returns a step. Only the [`Record`] survives a restart.
@@ -16,7 +17,7 @@ mod tests;
 
 use std::time::Duration;
 
-use fleet::{ChannelState, artifact};
+use fleet::{ChannelState, Removal, artifact};
 use jiff::Timestamp;
 use manifest_file::Manifest;
 use serde_json::Value;
@@ -29,6 +30,8 @@ use crate::{
 
 /// The delays before a version that did not become healthy is tried again. The cause may have been the site's own.
 const ATTEMPT_DELAYS: [Duration; 2] = [Duration::from_secs(120), Duration::from_secs(1800)];
+
+const OLDER_MESSAGE: &str = "this site has a later version of the tag, as after a restore of the hub; publish again";
 
 /// The next action, and the status to report before it.
 #[derive(Debug)]
@@ -58,6 +61,8 @@ pub enum Action {
     Apply { version: Version, previous: Option<Version> },
     /// Replaces the objects of a failed version with those of the previous one.
     Restore { previous: Vec<Manifest>, failure: Failure },
+    /// Deletes the channel's objects. `digest` is that of its last version.
+    Remove { digest: Option<String>, removal: Removal },
     /// Keeps a version in the site's registry.
     Retain(Version),
     /// Writes the channel's record.
@@ -96,8 +101,13 @@ pub enum Event {
     },
     Restored(Failure),
     RestoreFailed(Failure, String),
+    Removed {
+        digest: Option<String>,
+        id: String,
+    },
+    RemovalFailed(String),
     Retained(Version),
-    Stored(Record),
+    Stored(Box<Record>),
     /// `CancelUpgrade` or `Store` has failed.
     ApiFailed,
 }
@@ -169,7 +179,8 @@ impl Machine {
             Event::Retained(version) => {
                 // An apply includes the grants. A version that has only gained an architecture was not applied.
                 let has_image_grants = self.record.has_image_grants || self.record.pending.is_some();
-                let record = Record { applied: Some(version), pending: None, failure: None, has_image_grants };
+                let removals = self.record.removals.clone();
+                let record = Record { applied: Some(version), has_image_grants, removals, ..Record::default() };
                 Some(Action::Store(record).into())
             }
             Event::Failed { version, message, previous } => {
@@ -188,13 +199,20 @@ impl Machine {
                 failure.message = format!("{}; then failed to restore the previous version: {cause}", failure.message);
                 Some(self.store_failure(failure))
             }
+            Event::Removed { digest, id } => {
+                let removals = self.record.removals.iter().cloned().chain([id]).collect();
+                Some(Action::Store(Record { removals, removed: digest, ..Record::default() }).into())
+            }
+            Event::RemovalFailed(message) => {
+                Some(self.back_off().reporting(Status::new(None, ChannelState::Failed, &message)))
+            }
             Event::Stored(record) => {
                 // Without a pending version, the record has the result of an attempt.
                 if record.pending.is_none() {
                     self.errors = 0;
                     self.is_attempt_due = false;
                 }
-                self.record = record;
+                self.record = *record;
                 None
             }
             // The record is unchanged, so the next pass repeats this one. Every action can be repeated.
@@ -206,6 +224,9 @@ impl Machine {
         let wait = |digest, state, message| Action::Wait(None).reporting(Status::new(digest, state, message));
         // The site keeps the objects of a channel that it no longer follows.
         let Some(target) = &self.target else { return wait(None, ChannelState::Empty, "") };
+        if let Some(removal) = &target.removal {
+            return self.remove(removal, target.hold);
+        }
         let Some(digest) = target.digest.as_deref() else {
             return wait(None, ChannelState::Empty, "the hub has no version of this channel");
         };
@@ -214,7 +235,7 @@ impl Machine {
             // A new node needs the images for its architecture, even during a hold.
             let has_images = target.architectures.iter().all(|it| applied.architectures.contains(it));
             return if has_images {
-                wait(Some(digest), ChannelState::Current, "")
+                wait(Some(digest), ChannelState::Current, &applied.note)
             } else {
                 self.download(target, digest)
             };
@@ -222,8 +243,12 @@ impl Machine {
         if let Some(reason) = target.hold {
             return wait(Some(digest), ChannelState::Held, reason);
         }
-        // Each attempt disturbs the version that serves, so there are few. `coracle site resume` starts a new series.
-        if let Some(failure) = self.failure_of(digest, &target.retry) {
+        if self.record.applied.as_ref().is_some_and(|applied| target.precedes(applied)) {
+            return wait(Some(digest), ChannelState::Failed, OLDER_MESSAGE);
+        }
+        // Each attempt disturbs the version that serves, so there are few. `coracle site resume` and new values start a new series.
+        if let Some(failure) = self.failure_of(digest, &target.retry).filter(|it| target.has_inputs(it.inputs.as_ref()))
+        {
             let delay = ATTEMPT_DELAYS.get(failure.attempts.saturating_sub(1) as usize).copied();
             if delay.is_none() || !self.is_attempt_due {
                 let status = Status::new(Some(digest), ChannelState::Failed, &failure.message);
@@ -231,6 +256,21 @@ impl Machine {
             }
         }
         self.download(target, digest)
+    }
+
+    fn remove(&self, removal: &Removal, hold: Option<&str>) -> Step {
+        let Record { applied, failure, removed, removals, .. } = &self.record;
+        if removals.contains(&removal.id) {
+            return Action::Wait(None).reporting(Status::new(None, ChannelState::Empty, "removed"));
+        }
+        if let Some(reason) = hold {
+            return Action::Wait(None).reporting(Status::new(None, ChannelState::Held, reason));
+        }
+
+        // A first version stays also if it has failed.
+        let last = applied.as_ref().map(|it| &it.digest).or(failure.as_ref().map(|it| &it.digest)).or(removed.as_ref());
+        let status = (self.errors == 0).then(|| Status::new(None, ChannelState::Applying, "removing"));
+        Step { status, action: Action::Remove { digest: last.cloned(), removal: removal.clone() } }
     }
 
     fn download(&self, target: &Target, digest: &str) -> Step {
@@ -247,20 +287,33 @@ impl Machine {
     fn after_download(&self, digest: String, created: Timestamp, objects: Vec<Manifest>) -> Option<Step> {
         let target = self.target.as_ref()?;
         let applied = self.record.applied.as_ref();
-        let version =
-            Version { digest, created, architectures: target.architectures.clone(), retry: target.retry.clone() };
+        let version = Version {
+            digest,
+            created,
+            architectures: target.architectures.clone(),
+            retry: target.retry.clone(),
+            order: target.order.clone(),
+            inputs: target.inputs.clone(),
+            note: String::new(),
+        };
         let release = match objects.as_slice() {
             [only] if artifact::is_release(&only.object) => Some(only.object.clone()),
             _ => None,
         };
 
+        // Only images were missing. An apply would undo edits on site.
+        if let Some(applied) = applied.filter(|applied| target.is_met_by(applied)) {
+            return Some(Action::Retain(Version { architectures: version.architectures, ..applied.clone() }).into());
+        }
+
         let action = match release {
-            // Only images were missing. An apply would undo edits on site.
-            _ if applied.is_some_and(|applied| target.is_met_by(applied)) => Action::Retain(version),
             // `coracle site resume` does not repeat an upgrade that has succeeded.
             Some(_) if applied.is_some_and(|applied| applied.digest == version.digest) => Action::Retain(version),
             // An upgrade may wait days for its maintenance window, so it is never pending. It has a record of its own.
-            Some(release) => Action::Install { version, release },
+            Some(release) => {
+                let status = Status::new(Some(&version.digest), ChannelState::Applying, "");
+                return Some(Action::Install { version, release }.reporting(status));
+            }
             // The record precedes the first change, so that the site finishes the apply after a power cut.
             None => Action::Store(Record { pending: Some(version), ..self.record.clone() }),
         };
@@ -284,8 +337,15 @@ impl Machine {
     }
 
     fn count_failure(&self, version: Version, message: String) -> Failure {
-        let earlier = self.failure_of(&version.digest, &version.retry).map_or(0, |failure| failure.attempts);
-        Failure { digest: version.digest, retry: version.retry, attempts: earlier.saturating_add(1), message }
+        let Version { digest, retry, inputs, .. } = version;
+        let earlier = self.failure_of(&digest, &retry).filter(|failure| failure.inputs == inputs);
+        Failure {
+            attempts: earlier.map_or(0, |failure| failure.attempts).saturating_add(1),
+            digest,
+            retry,
+            message,
+            inputs,
+        }
     }
 
     fn store_failure(&self, failure: Failure) -> Step {

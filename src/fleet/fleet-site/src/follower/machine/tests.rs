@@ -6,6 +6,7 @@ use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 use serde_json::json;
 
 use super::*;
+use crate::records::Inputs;
 
 /// A digest is a word for the version's behaviour, and its time of creation.
 const DIGESTS: [&str; 6] = ["good-1", "bad-2", "good-3", "untrusted-4", "bad-5", "good-6"];
@@ -145,13 +146,18 @@ impl Model {
                 self.objects = Objects::Whole(previous[0].name.clone());
                 Event::Restored(failure)
             }
+            Action::Remove { .. } if fails => Event::RemovalFailed("forbidden".to_owned()),
+            Action::Remove { digest, removal } => {
+                self.objects = Objects::None;
+                Event::Removed { digest, id: removal.id }
+            }
             Action::Retain(version) => {
                 self.retained.push(version.digest.clone());
                 Event::Retained(version)
             }
             Action::Store(record) => {
                 self.stored = record.clone();
-                Event::Stored(record)
+                Event::Stored(Box::new(record))
             }
             Action::Wait(timer) => {
                 let timer = timer.expect("step handles a wait without a timer");
@@ -198,13 +204,12 @@ impl Model {
 }
 
 fn target(digest: &str) -> Target {
-    Target {
-        channel: "shop:stable".parse().unwrap(),
-        digest: Some(digest.to_owned()),
-        hold: None,
-        retry: String::new(),
-        architectures: vec!["amd64".to_owned()],
-    }
+    let architectures = vec!["amd64".to_owned()];
+    Target { digest: Some(digest.to_owned()), architectures, ..Target::empty("shop:stable".parse().unwrap()) }
+}
+
+fn with_secrets(digest: &str, secrets: &str) -> Target {
+    Target { inputs: Some(Inputs { secrets: secrets.to_owned(), ..Inputs::default() }), ..target(digest) }
 }
 
 fn held(digest: &str) -> Target {
@@ -407,10 +412,59 @@ fn channel_without_a_version_keeps_its_objects() {
     assert_eq!(site.reported(), (ChannelState::Empty, "the hub has no version of this channel"));
 }
 
+#[test]
+fn new_values_apply_the_version_again_and_retry_a_failed_one() {
+    let mut site = Model::serving("good-1");
+    for target in
+        [with_secrets("good-1", ""), with_secrets("good-1", "a"), target("good-1"), with_secrets("good-1", "a")]
+    {
+        site.settle_on(target);
+    }
+    assert_eq!(site.attempts, ["good-1"]);
+
+    site.settle_on(with_secrets("bad-2", "a"));
+    site.settle_on(with_secrets("bad-2", "b"));
+    assert_eq!(site.attempts.len(), 1 + 3 + 3);
+}
+
+#[test]
+fn earlier_number_is_rejected_only_within_its_tag() {
+    let numbered = |digest, tag: &str, number| Target { order: Some((tag.to_owned(), number)), ..target(digest) };
+    let mut site = Model::new();
+    site.settle_on(numbered("good-1", "canary", 9));
+
+    site.settle_on(numbered("good-2", "canary", 8));
+    assert_eq!(site.reported(), (ChannelState::Failed, OLDER_MESSAGE));
+    site.settle_on(numbered("good-2", "stable", 8));
+    assert_eq!(site.objects, whole("good-2"));
+}
+
+#[test]
+fn removal_is_retried_waits_for_a_hold_and_is_never_repeated() {
+    let channel: fleet::Channel = "shop:stable".parse().unwrap();
+    let removal = Removal { channel: channel.clone(), id: "1".to_owned(), delete_data: true };
+    let removal = Target { removal: Some(removal), ..Target::empty(channel) };
+    let mut site = Model::serving("good-1");
+
+    site.settle_on(Target { hold: Some("held on site"), ..removal.clone() });
+    assert_eq!(site.objects, whole("good-1"));
+
+    site.target = Some(removal.clone());
+    site.run_until(|action| matches!(action, Action::Remove { .. }));
+    site.step(Some(Fault::Error));
+    site.settle();
+    assert_eq!((&site.objects, site.stored.removed.as_deref()), (&Objects::None, Some("good-1")));
+
+    // A hub that has been restored repeats it.
+    site.settle_on(target("good-1"));
+    site.settle_on(removal);
+    assert_eq!(site.objects, whole("good-1"));
+}
+
 #[derive(Debug, Clone)]
 enum Input {
     Step(Option<Fault>),
-    Target(Option<Target>),
+    Target(Box<Option<Target>>),
 }
 
 fn input() -> impl Strategy<Value = Input> {
@@ -424,7 +478,7 @@ fn input() -> impl Strategy<Value = Input> {
     });
     prop_oneof![
         6 => prop::option::weighted(0.2, fault).prop_map(Input::Step),
-        1 => prop::option::weighted(0.9, targets).prop_map(Input::Target),
+        1 => prop::option::weighted(0.9, targets).prop_map(|target| Input::Target(Box::new(target))),
     ]
 }
 
@@ -455,7 +509,7 @@ proptest! {
         let mut site = Model::new();
         for input in inputs {
             match input {
-                Input::Target(target) => site.target = target,
+                Input::Target(target) => site.target = *target,
                 Input::Step(fault) => {
                     let before = site.stored.clone();
                     site.step(fault);

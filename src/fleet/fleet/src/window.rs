@@ -1,4 +1,4 @@
-//! The maintenance window, outside which no host starts to upgrade.
+//! The maintenance window, outside which no host starts to upgrade, and no wave of a rollout starts.
 
 use std::time::Duration;
 
@@ -34,9 +34,9 @@ pub enum WindowError {
 
 /// The current period of a [`Window`], or else the next one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Period {
-    pub start: Timestamp,
-    pub end: Timestamp,
+struct Period {
+    start: Timestamp,
+    end: Timestamp,
 }
 
 impl Window {
@@ -50,7 +50,22 @@ impl Window {
         Ok(window)
     }
 
-    pub(crate) fn period(&self, now: Timestamp) -> Result<Period, WindowError> {
+    /// Returns the reason to wait, or `None` while the window is open.
+    pub fn obstacle(&self, now: Timestamp) -> Option<String> {
+        match self.period(now) {
+            Ok(period) if period.start <= now => None,
+            Ok(period) => Some(format!("waiting for the maintenance window at {}", period.start)),
+            Err(error) => Some(format!("invalid maintenance window: {error}")),
+        }
+    }
+
+    /// Returns the time until the window opens or closes, or `None` if it is invalid.
+    pub fn until_change(&self, now: Timestamp) -> Option<Duration> {
+        let Period { start, end } = self.period(now).ok()?;
+        now.duration_until(if start > now { start } else { end }).try_into().ok()
+    }
+
+    fn period(&self, now: Timestamp) -> Result<Period, WindowError> {
         let (zone, fields) = cron::split_time_zone(&self.schedule);
         let zone =
             zone.map_or(Ok(TimeZone::UTC), |name| cron::time_zone(name).ok_or(WindowError::TimeZone(name.into())))?;
