@@ -1,37 +1,54 @@
 //! `coracle dashboard`. The checks in the browser are in `src/cmd/dashboard/web/test`.
 
-use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
 use rustix::process::Signal;
 
 use crate::{
-    admin::kubectl_path,
+    admin::{Admin, kubectl_path},
     cluster::{Cluster, coracle, isolate_from_host, root},
+    network::lab::Lab,
     process::start_and_wait,
 };
 
-#[test]
-fn dashboard_works_in_chromium() {
+/// Runs a script of the page's `package.json` with `npm`, against the cluster in `data`.
+fn run_in_chromium(npm: Command, script: &str, data: &Path, admin: &Admin) {
     let web = root().join("src/cmd/dashboard/web");
     let playwright = web.join("node_modules/playwright-core");
     assert!(playwright.exists(), "{} is missing: `scripts/setup.sh test-full` fetches it", playwright.display());
 
-    let cluster = Cluster::up();
-    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
-    cluster.import("probe.wasm", "coracle.local/probe:v1");
-
-    let output = isolate_from_host(Command::new("npm"))
-        .args(["test", "--silent"])
+    let output = isolate_from_host(npm)
+        .args(["run", script, "--silent"])
         .current_dir(web)
         .env("PATH", test_support::path_with_tools())
         .env("TEST_BINARY", env!("CARGO_BIN_EXE_coracle"))
         .env("TEST_KUBECTL", kubectl_path())
-        .env("TEST_DATA_DIR", cluster.data())
+        .env("TEST_DATA_DIR", data)
         .output()
         .expect("run npm");
     let out = String::from_utf8_lossy(&output.stdout);
     let err = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && out.contains("ok 1"), "{out}{err}{}", cluster.last_logs());
+    assert!(output.status.success() && out.contains("pass "), "{out}{err}{}", admin.last_logs());
+    println!("{out}");
+}
+
+#[test]
+fn dashboard_works_in_chromium() {
+    let cluster = Cluster::up();
+    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+    cluster.import("probe.wasm", "coracle.local/probe:v1");
+    run_in_chromium(Command::new("npm"), "test", cluster.data(), &cluster);
+}
+
+#[test]
+fn dashboard_of_a_hub_with_three_nodes_works_in_chromium() {
+    let Some(lab) = Lab::up(3, &[]) else { return };
+    lab.import("probe-http.wasm", "coracle.local/probe-http:v1");
+    lab.import("probe.wasm", "coracle.local/probe:v1");
+
+    let mut npm = lab.node(0).command("npm");
+    npm.env("TEST_LINUX_IMAGE", lab.linux_image()).env("TEST_SERVER_PID", lab.pid(0).to_string());
+    run_in_chromium(npm, "test:hub", &lab.data(0), &lab);
 }
 
 #[test]

@@ -199,6 +199,10 @@ impl Lab {
         self.nodes[node].process.as_ref().expect("process is running").signal(signal);
     }
 
+    pub fn pid(&self, node: usize) -> u32 {
+        self.nodes[node].process.as_ref().expect("process is running").id()
+    }
+
     /// Waits until a node's process exits by itself.
     pub fn wait_for_exit(&mut self, node: usize) -> ExitStatus {
         let process = self.nodes[node].process.as_mut().expect("process is running");

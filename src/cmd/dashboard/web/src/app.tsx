@@ -5,10 +5,12 @@ import { useEffect, useErrorBoundary, useLayoutEffect, useState } from "preact/h
 import { outage, session } from "./cluster/api";
 import { useList } from "./cluster/hooks";
 import { useObservable } from "./cluster/observable";
+import { ErrorNotice, OutageBanner } from "./components/common";
 import { parseRoute, type Route, SECTIONS, sectionHref } from "./route";
 import { Detail } from "./views/detail";
 import { EventList, NodeList, PodList, WorkloadList } from "./views/lists";
 import { Overview } from "./views/overview";
+import { Fleet, useHub } from "./views/sites";
 
 /** The values of CSS `color-scheme`. */
 const THEMES = { "System theme": "light dark", Light: "light", Dark: "dark" };
@@ -17,7 +19,8 @@ export function App({ user, initialNamespace }: { user: string; initialNamespace
   const route = useRoute();
   const [namespace, setNamespace] = useStored(sessionStorage, "namespace", initialNamespace);
   const [theme, setTheme] = useStored(localStorage, "theme", THEMES["System theme"]);
-  const outageMessage = useObservable(outage);
+  const isStale = !!useObservable(outage);
+  const hub = useHub();
   const { section, object } = route;
 
   useLayoutEffect(() => {
@@ -37,7 +40,7 @@ export function App({ user, initialNamespace }: { user: string; initialNamespace
         </p>
         <p class="cluster muted">Cluster: {session.cluster}</p>
         <nav aria-label="Sections">
-          {SECTIONS.map((name, index) => (
+          {SECTIONS.filter((name) => name !== "Sites" || hub.value).map((name, index) => (
             <a key={name} href={sectionHref(name)} aria-current={name === section && "page"}>
               {name} <kbd title={`Shortcut: ${index + 1}`}>{index + 1}</kbd>
             </a>
@@ -55,12 +58,11 @@ export function App({ user, initialNamespace }: { user: string; initialNamespace
           <a href="/licenses.txt">Third-party licences</a>
         </footer>
       </aside>
-      <main key={object ? `${object.kind}/${object.namespace}/${object.name}` : section}>
-        {outageMessage && (
-          <p class="notice bad" role="alert">
-            <strong>Reconnecting; the data may be out of date.</strong> {outageMessage}
-          </p>
-        )}
+      <main
+        key={object ? `${object.kind}/${object.namespace}/${object.name}` : section}
+        class={isStale ? "stale" : undefined}
+      >
+        <OutageBanner />
         <ErrorBoundary>
           {object ? (
             <Detail route={object} />
@@ -68,13 +70,16 @@ export function App({ user, initialNamespace }: { user: string; initialNamespace
             <>
               <header class="title">
                 <h1>{section}</h1>
-                {section !== "Nodes" && <NamespacePicker value={namespace} onChange={setNamespace} />}
+                {section !== "Nodes" && section !== "Sites" && (
+                  <NamespacePicker value={namespace} onChange={setNamespace} />
+                )}
               </header>
               {section === "Overview" && <Overview namespace={namespace} />}
               {section === "Nodes" && <NodeList />}
               {section === "Workloads" && <WorkloadList namespace={namespace} />}
               {section === "Pods" && <PodList selection={{ namespace }} stateKey="pods" />}
               {section === "Events" && <EventList selection={{ namespace }} />}
+              {section === "Sites" && (hub.value ? <Fleet /> : <ErrorNotice error={hub.error} what="a hub's sites" />)}
             </>
           )}
         </ErrorBoundary>

@@ -2,11 +2,27 @@
 
 import { render } from "preact";
 import { App } from "./app";
-import { ApiError, openSession } from "./cluster/api";
+import { ApiError, openSession, sendHeartbeats, sleep } from "./cluster/api";
 import { currentUser, isAllowed } from "./cluster/operations";
+import { OutageBanner } from "./components/common";
 import "./style.css";
 
 const TOKEN_PREFIX = "#token=";
+const REQUEST_TIMEOUT_MS = 10_000;
+const RETRY_MS = 1000;
+
+/** Retries until the API server responds, so that a tab that is opened during an outage still gets its user's view. */
+async function load<T>(send: (signal: AbortSignal) => Promise<T>, fallback: T): Promise<T> {
+  for (;;) {
+    try {
+      return await send(AbortSignal.timeout(REQUEST_TIMEOUT_MS));
+    } catch (thrown) {
+      const { isTransient, code } = ApiError.from(thrown);
+      if (!isTransient && code !== 401) return fallback;
+      await sleep(RETRY_MS);
+    }
+  }
+}
 
 async function start() {
   let token = localStorage.getItem("token") ?? "";
@@ -18,9 +34,17 @@ async function start() {
   // This storage belongs to the origin, including the port, and lets links open in new tabs.
   localStorage.setItem("token", token);
 
+  void sendHeartbeats();
+  render(
+    <main class="locked">
+      <OutageBanner />
+    </main>,
+    document.body,
+  );
+
   const [user, canListAllPods] = await Promise.all([
-    currentUser().catch(() => ""),
-    isAllowed({ verb: "list", kind: "Pod" }).catch(() => false),
+    load(currentUser, ""),
+    load((signal) => isAllowed({ verb: "list", kind: "Pod" }, signal), false),
   ]);
   render(<App user={user} initialNamespace={canListAllPods ? "" : session.namespace} />, document.body);
 }

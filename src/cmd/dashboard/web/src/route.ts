@@ -2,7 +2,7 @@
 
 import { DETAIL_KINDS, type DetailKind, detailKindOf, resourceOf } from "./cluster/kinds";
 
-export const SECTIONS = ["Overview", "Nodes", "Workloads", "Pods", "Events"] as const;
+export const SECTIONS = ["Overview", "Nodes", "Workloads", "Pods", "Events", "Sites"] as const;
 export type Section = (typeof SECTIONS)[number];
 
 export interface ObjectRoute {

@@ -6,23 +6,10 @@ import { after, afterEach, before, describe, it } from "node:test";
 import type { Browser, Locator, Page } from "playwright-core";
 import * as fixture from "./fixture";
 
-const { apply, eventually, kubectl, screenshot } = fixture;
+const { apply, eventually, HTTP_IMAGE, kubectl, screenshot, shows, workload } = fixture;
 
 const MARKUP = `<img id="injected" src="x" onerror="document.title='injected'"><script>alert(1)</script>`;
-const HTTP_IMAGE = "coracle.local/probe-http:v1";
 const PENDING_PODS = 150;
-
-function workload(kind: string, name: string, spec: object, podSpec: object = {}) {
-  const labels = { app: name };
-  const containers = [{ name: "app", image: HTTP_IMAGE, env: [{ name: "VERSION", value: "1" }] }];
-  const template = { metadata: { labels }, spec: { containers, ...podSpec } };
-  return {
-    apiVersion: "apps/v1",
-    kind,
-    metadata: { name },
-    spec: { selector: { matchLabels: labels }, template, ...spec },
-  };
-}
 
 function pod(name: string, container: object, metadata: object = {}) {
   const spec = { restartPolicy: "Never", containers: [{ name: "app", image: HTTP_IMAGE, ...container }] };
@@ -60,16 +47,6 @@ function createObjects() {
       subjects: [{ kind: "ServiceAccount", name: "reader" }],
     }),
   );
-}
-
-function shows(locator: Locator, expected: RegExp | string): Promise<void> {
-  return eventually(async () => {
-    const text = await locator.innerText();
-    assert.ok(
-      typeof expected === "string" ? text.includes(expected) : expected.test(text),
-      `no ${expected} in ${text}`,
-    );
-  });
 }
 
 function hasField(object: string, path: string, expected: string): Promise<void> {
@@ -165,6 +142,11 @@ describe("dashboard", () => {
     await page.keyboard.press("2");
     await shows(region("List of nodes"), /Ready\s+127\..* of .*iB/s);
     await screenshot(page, "nodes");
+    assert.equal(await page.getByRole("link", { name: "Sites" }).count(), 0);
+    for (const key of ["/", "Escape", "3"]) await page.keyboard.press(key);
+    await region("List of workloads").waitFor();
+    await page.keyboard.press("2");
+    await shows(region("List of nodes"), "Ready");
     for (const key of ["/", "ArrowDown", "Enter"]) await page.keyboard.press(key);
 
     await shows(region("Conditions"), "KubeletReady");
@@ -355,7 +337,10 @@ describe("dashboard", () => {
     await showsStatus("Ready");
 
     const ip = await kubectl("get pods -l app=shop -o jsonpath={.items[0].status.podIP}");
-    assert.equal((await fetch(`http://${ip}:8080/trap`)).status, 500);
+    await eventually(async () => {
+      assert.equal((await fetch(`http://${ip}:8080/trap`)).status, 500);
+      assert.ok((await cliStatus("shop")).revisionFailing);
+    });
     await showsStatus("Failing");
     await kubectl("set env deployment/shop VERSION=2");
     await showsStatus("Ready");
@@ -372,6 +357,22 @@ describe("dashboard", () => {
     await showsStatus("Ready");
     await hasField("deployment/shop", ".spec.template.spec.containers[0].env[0].value", "2");
     await kubectl("delete deployment shop --cascade=foreground");
+  });
+
+  it("scales and deletes an app as the CLI does", async () => {
+    await fixture.coracle(`run ${HTTP_IMAGE} --name=blog --detach --host=blog.test`);
+    await kubectl("autoscale deployment blog --min=1 --max=2");
+    await visit("deployments/default/blog");
+    await button("Scale").click();
+    await page.getByLabel("Replicas").fill("5");
+    await button("Scale", page.getByRole("dialog")).click();
+    await shows(page.getByRole("dialog").getByRole("alert"), "autoscaler");
+    await confirm("Cancel");
+    await hasField("deployment/blog", ".spec.replicas", "1");
+
+    await button("Delete").click();
+    await confirm("Delete");
+    assert.doesNotMatch(await kubectl("get deployments,services,ingresses -o name"), /blog/);
   });
 
   it("deletes only after confirmation", async () => {
@@ -446,14 +447,24 @@ describe("dashboard", () => {
     relay.setCut(true);
     await shows(tab.getByRole("alert"), "failed to reach the API server");
     await screenshot(tab, "outage");
+    const lateTab = await fixture.openPage(browser, restricted.url, errors);
+    await shows(lateTab.getByRole("alert"), "failed to reach the API server");
     await kubectl("delete pod markup");
     await apply(pod("after-outage", {}));
     relay.setCut(false);
     await shows(region("List of Pods", tab), /^(?!.*markup).*after-outage/s);
     await tab.getByRole("alert").waitFor({ state: "detached" });
+    await shows(lateTab.getByRole("complementary"), "system:serviceaccount:default:reader");
+
+    await kubectl("delete serviceaccount reader");
+    await shows(lateTab.getByRole("alert"), "may have expired");
+    await lateTab.close();
 
     restricted.stop();
-    await shows(tab.getByRole("alert"), "is it still running?");
+    await shows(tab.getByRole("alert"), "failed to reach `coracle dashboard`");
+    const restarted = await fixture.startDashboard(fixture.ADMIN_KUBECONFIG, ["--port", new URL(tab.url()).port]);
+    context.after(restarted.stop);
+    await shows(tab.getByRole("alert"), "`coracle dashboard` was restarted; open the new URL");
     await tab.close();
   });
 

@@ -9,16 +9,30 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
-import { type Browser, chromium, type Page } from "playwright-core";
+import { type Browser, chromium, type Locator, type Page } from "playwright-core";
 
 /** Only a hang should reach this. */
 const TIMEOUT_MS = 60_000;
 
-function setting(name: string): string {
+export function setting(name: string): string {
   return process.env[name] ?? assert.fail(`${name} is not set; run \`cargo test --test e2e dashboard\``);
 }
 
 export const ADMIN_KUBECONFIG = join(setting("TEST_DATA_DIR"), "admin.kubeconfig");
+
+export const HTTP_IMAGE = "coracle.local/probe-http:v1";
+
+export function workload(kind: string, name: string, spec: object, podSpec: object = {}) {
+  const labels = { app: name };
+  const containers = [{ name: "app", image: HTTP_IMAGE, env: [{ name: "VERSION", value: "1" }] }];
+  const template = { metadata: { labels }, spec: { containers, ...podSpec } };
+  return {
+    apiVersion: "apps/v1",
+    kind,
+    metadata: { name },
+    spec: { selector: { matchLabels: labels }, template, ...spec },
+  };
+}
 
 /** Runs kubectl as the administrator. `input` is sent as JSON. */
 export async function kubectl(command: string, input?: unknown): Promise<string> {
@@ -34,7 +48,8 @@ export async function kubectl(command: string, input?: unknown): Promise<string>
 /** Runs a subcommand of `coracle` as the administrator. */
 export async function coracle(command: string): Promise<string> {
   const words = [...command.split(" "), "--kubeconfig", ADMIN_KUBECONFIG];
-  return (await promisify(execFile)(setting("TEST_BINARY"), words, { timeout: TIMEOUT_MS })).stdout;
+  return (await promisify(execFile)(setting("TEST_BINARY"), words, { timeout: TIMEOUT_MS, maxBuffer: Infinity }))
+    .stdout;
 }
 
 /** Runs a command line of the page in a shell whose environment selects another cluster. */
@@ -59,6 +74,16 @@ export async function eventually<T>(check: () => T | Promise<T>): Promise<T> {
       await setTimeout(50);
     }
   }
+}
+
+export function shows(locator: Locator, expected: RegExp | string): Promise<void> {
+  return eventually(async () => {
+    const text = await locator.innerText();
+    assert.ok(
+      typeof expected === "string" ? text.includes(expected) : expected.test(text),
+      `no ${expected} in ${text}`,
+    );
+  });
 }
 
 export async function listen(server: Server): Promise<number> {
@@ -106,8 +131,8 @@ export interface Dashboard {
   stop(): void;
 }
 
-export async function startDashboard(kubeconfig: string): Promise<Dashboard> {
-  const child = spawn(setting("TEST_BINARY"), ["dashboard", "--no-browser", "--kubeconfig", kubeconfig], {
+export async function startDashboard(kubeconfig: string, flags: string[] = []): Promise<Dashboard> {
+  const child = spawn(setting("TEST_BINARY"), ["dashboard", "--no-browser", "--kubeconfig", kubeconfig, ...flags], {
     stdio: ["ignore", "pipe", "inherit"],
   });
   const stop = () => void child.kill();

@@ -3,12 +3,11 @@
 import assert from "node:assert/strict";
 import { it } from "node:test";
 import type { StreamHandler } from "../src/cluster/api";
-import { failingWorkloads } from "../src/cluster/failing";
 import { Informer } from "../src/cluster/informer";
 import { formatSelector } from "../src/cluster/kinds";
 import { LINE_LENGTH_MAX, LINES_MAX, LogBuffer } from "../src/cluster/log_buffer";
 import { latestEvents } from "../src/cluster/status";
-import type { KubeEvent, Pod, Workload } from "../src/cluster/types";
+import type { KubeEvent, Pod } from "../src/cluster/types";
 import { LATENCY, parseSeries, REQUESTS, ratesBetween } from "../src/cluster/wasm";
 import { parseQuantity } from "../src/format";
 import { eventually } from "./fixture";
@@ -69,28 +68,6 @@ it("only the latest Event of each active Pod is selected", () => {
   const pods = [{ metadata: { uid: "new" } }, { metadata: { uid: "old", deletionTimestamp: "now" } }] as Pod[];
   const events = [event("new", 2), event("new", 1), event("old", 3), event("deleted", 4)];
   assert.deepEqual(latestEvents(events, pods), [event("new", 2)]);
-});
-
-it("Deployment is failing only with a failing Pod of its newest ReplicaSet", () => {
-  const ownedBy = (uid: string) => [{ uid, controller: true }];
-  const sets = ["10", "9"].map((uid) => {
-    const annotations: Record<string, string> = { "deployment.kubernetes.io/revision": uid };
-    return { metadata: { uid, annotations, ownerReferences: ownedBy("app") } } as Workload;
-  });
-  const isFailing = (set: string, ready: string, reason: string | undefined, restartCount = 0) => {
-    const status = { conditions: [{ type: "Ready", status: ready }], containerStatuses: [{ restartCount }] };
-    const pod = { metadata: { uid: "pod", ownerReferences: ownedBy(set) }, status } as Pod;
-    const warnings = reason ? [{ reason, involvedObject: { uid: "pod" } } as KubeEvent] : [];
-    return failingWorkloads([pod], sets, warnings).has("app");
-  };
-
-  assert.ok(isFailing("10", "True", "RequestsFailed"));
-  assert.ok(isFailing("10", "False", "Unhealthy"));
-  assert.ok(isFailing("10", "False", undefined, 1));
-  assert.ok(!isFailing("10", "True", "Unhealthy", 1));
-  assert.ok(!isFailing("10", "False", undefined));
-  assert.ok(!isFailing("10", "False", "BrokerUnavailable"));
-  assert.ok(!isFailing("9", "True", "RequestsFailed"));
 });
 
 it("label values are unescaped", () => {

@@ -36,18 +36,28 @@ interface RequestOptions {
   signal?: AbortSignal;
 }
 
-/** Why the cluster cannot be reached, according to the latest request. */
+/** Why the page's data may be out of date, according to the latest heartbeat. */
 export const outage = new Observable<string | undefined>(undefined);
 
-const SERVER_DOWN = "failed to reach `coracle dashboard`; is it still running?";
+const SERVER_DOWN = "failed to reach `coracle dashboard`; if it was restarted, open the new URL that it printed";
 const STREAM_LOST = "the connection was lost";
 const WRONG_TOKEN = "the dashboard's token is missing or wrong";
-const BAD_GATEWAY = 502;
+const RESTARTED = "`coracle dashboard` was restarted; open the new URL that it printed";
+const UNAUTHORIZED = "the cluster rejects your credential, which may have expired; renew it and restart the dashboard";
+const NO_RESPONSE = "the API server does not respond";
+const HEARTBEAT_INTERVAL_MS = 4000;
+const HEARTBEAT_TIMEOUT_MS = 5000;
+/** The interval during an outage, and the shortest one otherwise. */
+const HEARTBEAT_RETRY_MS = 500;
 const NO_CLOSE_FRAME = 1006;
 
 let token = "";
 /** Set before anything is rendered. */
 export let session: Session;
+/** Aborts when a heartbeat times out, because the connections of the open streams may be dead too. */
+let connections = new AbortController();
+/** Aborts to send the next heartbeat early. */
+let heartbeatPause = new AbortController();
 
 /** Verifies `candidate`, and uses it for all further requests. */
 export async function openSession(candidate: string): Promise<Session> {
@@ -57,40 +67,76 @@ export async function openSession(candidate: string): Promise<Session> {
   return session;
 }
 
+/** Keeps {@link outage} up to date. A silent watch looks the same whether nothing changes or the server is frozen. */
+export async function sendHeartbeats() {
+  document.addEventListener("visibilitychange", () => heartbeatPause.abort());
+  for (;;) {
+    heartbeatPause = new AbortController();
+    outage.set(await checkServer());
+    await sleep(HEARTBEAT_RETRY_MS);
+    if (!outage.value) await sleep(HEARTBEAT_INTERVAL_MS, heartbeatPause.signal);
+  }
+}
+
+/** Returns the reason if the API server cannot serve current data. */
+async function checkServer(): Promise<string | undefined> {
+  const signal = AbortSignal.timeout(HEARTBEAT_TIMEOUT_MS);
+  try {
+    await send("/proxy/readyz", { signal });
+    return undefined;
+  } catch (thrown) {
+    if (signal.aborted) {
+      connections.abort(new ApiError(0, STREAM_LOST));
+      connections = new AbortController();
+      return NO_RESPONSE;
+    }
+
+    const error = ApiError.from(thrown);
+    if (error.code === 401) return error.message === WRONG_TOKEN ? RESTARTED : UNAUTHORIZED;
+    if (isOutage(error)) return error.message;
+    return error.code >= 500 ? "the API server is not ready" : undefined;
+  }
+}
+
 /** Returns a command line that acts on this page's cluster, whichever cluster the user's shell selects. */
 export function commandLine(program: keyof Session["flags"], words: string, { metadata }: KubeObject): string {
   return `${program} ${words} -n ${metadata.namespace}${session.flags[program]}`;
 }
 
 /** Returns the body of the API server's response. */
-export async function requestText(path: string, options: RequestOptions = {}): Promise<string> {
-  try {
-    const text = await send(`/proxy${path}`, options);
-    outage.set(undefined);
-    return text;
-  } catch (error) {
-    if (error instanceof ApiError) reportOutage(error);
+export function requestText(path: string, options: RequestOptions = {}): Promise<string> {
+  return send(`/proxy${path}`, options).catch((error) => {
+    suspectOutage(error);
     throw error;
-  }
+  });
 }
 
 export async function request<T>(path: string, options: RequestOptions = {}): Promise<T> {
   return JSON.parse(await requestText(path, options));
 }
 
-/** The CLI's summaries of a workload, by their route. */
-interface Summaries {
-  urls: { uid?: string; urls: string[] };
+/** The CLI's results for a workload, by their route. */
+interface WorkloadResults {
+  urls: { urls: string[] };
   "dead-letters": { count: number };
-  data: { databases: { name: string; size: number }[]; stores: { name: string; keys: number; hasMore: boolean }[] };
+  data: {
+    locations: string[];
+    databases: { name: string; size: number }[];
+    stores: { name: string; keys: number; hasMore: boolean }[];
+    /** Why the sizes are missing. */
+    error?: string;
+  };
+  autoscaling: { warnings: string[] };
+  app: { deleted: boolean };
 }
 
-export async function readSummary<Route extends keyof Summaries>(
+export async function requestWorkload<Route extends keyof WorkloadResults>(
   route: Route,
-  { namespace = "", name }: { namespace?: string; name: string },
-  signal: AbortSignal,
-): Promise<Summaries[Route]> {
-  return JSON.parse(await send(`/${[route, namespace, name].map(encodeURIComponent).join("/")}`, { signal }));
+  { kind, metadata: { namespace = "", name } }: KubeObject,
+  options: RequestOptions & { query?: Parameters<typeof withQuery>[1] },
+): Promise<WorkloadResults[Route]> {
+  const path = `/workloads/${[kind, namespace, name, route].map(encodeURIComponent).join("/")}`;
+  return JSON.parse(await send(withQuery(path, options.query ?? {}), options));
 }
 
 async function send(url: string, { method, body, contentType, signal }: RequestOptions): Promise<string> {
@@ -112,9 +158,25 @@ export interface StreamHandler {
 
 /** Runs a GET over a WebSocket, which does not count against the browser's six connections. Resolves at its end. */
 export function stream(path: string, signal: AbortSignal, handler: StreamHandler): Promise<void> {
+  return openSocket(`/stream${path}`, signal, handler);
+}
+
+/** Returns a receiver of text that passes each complete line to `onLine`. */
+export function splitLines(onLine: (line: string) => void): (text: string) => void {
+  let partialLine = "";
+  return (text) => {
+    const lines = (partialLine + text).split("\n");
+    partialLine = lines.pop() ?? "";
+    for (const line of lines) if (line) onLine(line);
+  };
+}
+
+/** Like {@link stream}, for a route of the dashboard's server. */
+export function openSocket(route: string, stop: AbortSignal, handler: StreamHandler): Promise<void> {
+  const signal = AbortSignal.any([stop, connections.signal]);
   return new Promise((resolve, reject) => {
     signal.throwIfAborted();
-    const socket = new WebSocket(`ws://${location.host}/stream${path}`, ["coracle.stream", `token.${token}`]);
+    const socket = new WebSocket(`ws://${location.host}${route}`, ["coracle.stream", `token.${token}`]);
     socket.binaryType = "arraybuffer";
     const decoder = new TextDecoder();
     let status = 0;
@@ -124,6 +186,7 @@ export function stream(path: string, signal: AbortSignal, handler: StreamHandler
       signal.removeEventListener("abort", abort);
       socket.onmessage = socket.onclose = null;
       socket.close();
+      suspectOutage(error);
       error ? reject(error) : resolve();
     };
     const abort = () => finish(signal.reason);
@@ -138,7 +201,6 @@ export function stream(path: string, signal: AbortSignal, handler: StreamHandler
           return;
         }
         status = Number(data);
-        if (status !== BAD_GATEWAY) outage.set(undefined);
         if (status === 200) handler.onOpen();
       } catch (error) {
         finish(error);
@@ -148,9 +210,7 @@ export function stream(path: string, signal: AbortSignal, handler: StreamHandler
       if (status === 200) {
         return finish(code === NO_CLOSE_FRAME ? new ApiError(0, STREAM_LOST) : undefined);
       }
-      const error = status === 0 ? new ApiError(0, SERVER_DOWN) : statusError(status, errorBody);
-      reportOutage(error);
-      finish(error);
+      finish(status === 0 ? new ApiError(0, SERVER_DOWN) : statusError(status, errorBody));
     };
   });
 }
@@ -165,16 +225,17 @@ function statusError(code: number, body: string): ApiError {
   return new ApiError(code, body.trim().slice(0, 500) || `status ${code}`);
 }
 
-/** Whether `error` concerns the whole page. Such an error, or that of its retry, becomes the {@link outage}. */
+/** Whether `error` concerns the whole page, so that the {@link outage} explains it. */
 export function isOutage(error: ApiError): boolean {
   return (
-    [SERVER_DOWN, STREAM_LOST, WRONG_TOKEN].includes(error.message) ||
+    error.code === 401 ||
+    [SERVER_DOWN, STREAM_LOST].includes(error.message) ||
     error.message.startsWith("failed to reach the API server")
   );
 }
 
-function reportOutage(error: ApiError) {
-  outage.set(isOutage(error) ? error.message : undefined);
+function suspectOutage(error: unknown) {
+  if (error instanceof ApiError && isOutage(error)) heartbeatPause.abort();
 }
 
 /** Appends the parameters that have a value. */
@@ -185,7 +246,7 @@ export function withQuery(path: string, parameters: Record<string, string | numb
 }
 
 /** Resolves after `ms`, or as soon as `signal` aborts. */
-export function sleep(ms: number, signal: AbortSignal): Promise<void> {
+export function sleep(ms: number, signal = new AbortController().signal): Promise<void> {
   return new Promise((resolve) => {
     const wake = () => {
       clearTimeout(timer);

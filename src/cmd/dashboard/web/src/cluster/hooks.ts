@@ -4,39 +4,44 @@ import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { ApiError, sleep } from "./api";
 import { Informer, type Selection, type Snapshot } from "./informer";
 import { fieldEquals, type Kind, type ObjectTypes } from "./kinds";
+import { LiveValue } from "./live";
 import { Observable, useObservable } from "./observable";
 
-/** An unused informer keeps running for this long, so that going back to a list is instant. */
+/** An unused watch keeps running for this long, so that going back to a list is instant. */
 const LINGER_MS = 30_000;
 /** At most this many do, since browsers limit the number of WebSockets. */
 const LINGERING_MAX = 16;
 
-class SharedInformer {
-  private static readonly all = new Map<string, SharedInformer>();
-  private static readonly lingering = new Set<SharedInformer>();
+interface Watch {
+  readonly snapshot: Observable<unknown>;
+  run(signal: AbortSignal): Promise<void>;
+}
+
+/** A watch that all components with the same key use. */
+class SharedWatch {
+  private static readonly all = new Map<string, SharedWatch>();
+  private static readonly lingering = new Set<SharedWatch>();
   private readonly stopped = new AbortController();
   private users = 0;
   private timer: number | undefined;
 
   private constructor(
     private readonly key: string,
-    readonly informer: Informer,
+    readonly watch: Watch,
   ) {
-    void informer.run(this.stopped.signal);
+    void watch.run(this.stopped.signal);
   }
 
-  static get(kind: Kind, selection: Selection): SharedInformer {
-    const { namespace, labelSelector, fieldSelector } = selection;
-    const key = JSON.stringify([kind, namespace ?? "", labelSelector ?? "", fieldSelector ?? ""]);
-    const shared = SharedInformer.all.get(key) ?? new SharedInformer(key, new Informer(kind, selection));
-    SharedInformer.all.set(key, shared);
+  static get(key: string, create: () => Watch): SharedWatch {
+    const shared = SharedWatch.all.get(key) ?? new SharedWatch(key, create());
+    SharedWatch.all.set(key, shared);
     // It must survive until the render that requested it has called `acquire`.
-    SharedInformer.lingering.delete(shared);
+    SharedWatch.lingering.delete(shared);
     return shared;
   }
 
   acquire(): () => void {
-    const { lingering } = SharedInformer;
+    const { lingering } = SharedWatch;
     this.users++;
     clearTimeout(this.timer);
     lingering.delete(this);
@@ -52,18 +57,27 @@ class SharedInformer {
   private stop() {
     clearTimeout(this.timer);
     this.stopped.abort();
-    SharedInformer.all.delete(this.key);
-    SharedInformer.lingering.delete(this);
+    SharedWatch.all.delete(this.key);
+    SharedWatch.lingering.delete(this);
   }
 }
 
-const NOTHING = new Observable<Snapshot<never>>({ items: [], isLoaded: true });
+const NOTHING = new Observable<unknown>({ items: [], isLoaded: true });
 
 /** Watches a collection. Without a kind or a selection, the result is empty. */
 export function useList<K extends Kind>(kind: K | undefined, selection: Selection | undefined) {
-  const shared = kind && selection && SharedInformer.get(kind, selection);
+  const { namespace = "", labelSelector = "", fieldSelector = "" } = selection ?? {};
+  const key = JSON.stringify([kind, namespace, labelSelector, fieldSelector]);
+  const shared = kind && selection && SharedWatch.get(key, () => new Informer(kind, selection));
   useLayoutEffect(() => shared?.acquire(), [shared]);
-  return useObservable<Snapshot<unknown>>(shared?.informer.snapshot ?? NOTHING) as Snapshot<ObjectTypes[K]>;
+  return useObservable(shared?.watch.snapshot ?? NOTHING) as Snapshot<ObjectTypes[K]>;
+}
+
+/** Follows a {@link LiveValue}. */
+export function useLive<T>(route: string): T | undefined {
+  const shared = SharedWatch.get(route, () => new LiveValue(route));
+  useLayoutEffect(() => shared.acquire(), [shared]);
+  return useObservable(shared.watch.snapshot) as T | undefined;
 }
 
 /** Watches one object. */

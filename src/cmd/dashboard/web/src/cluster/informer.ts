@@ -1,6 +1,6 @@
 /** Lists and watches a collection, like an informer of client-go. */
 
-import { ApiError, backoff, request, sleep, stream, withQuery } from "./api";
+import { ApiError, backoff, request, sleep, splitLines, stream, withQuery } from "./api";
 import { apiVersionOf, collectionPath, type Kind } from "./kinds";
 import { Observable } from "./observable";
 import type { KubeObject } from "./types";
@@ -28,11 +28,14 @@ type WatchEvent =
 
 const PAGE_SIZE = 2000;
 /** The server ends each watch after this time, before a client or proxy takes it for dead. */
-const WATCH_TIMEOUT_SECONDS = 240;
+const WATCH_TIMEOUT_SECONDS = 60;
+/** A list or a watch that lasts longer has lost its connection. */
+const DEADLINE_MS = (WATCH_TIMEOUT_SECONDS + 15) * 1000;
 /** Changes are published at most this often, so that a burst costs one render. */
 const PUBLISH_INTERVAL_MS = 250;
 /** The retry interval after an error such as 403, which only an administrator can fix. */
 const REJECTED_RETRY_MS = 30_000;
+const FORBIDDEN = 403;
 const GONE = 410;
 
 export class Informer {
@@ -57,20 +60,28 @@ export class Informer {
     while (!signal.aborted) {
       const started = performance.now();
       try {
-        if (this.resourceVersion === undefined) await this.list(signal);
-        await this.watch(signal);
+        const withDeadline = () => AbortSignal.any([signal, AbortSignal.timeout(DEADLINE_MS)]);
+        if (this.resourceVersion === undefined) await this.list(withDeadline());
+        await this.watch(withDeadline());
       } catch (thrown) {
         const error = ApiError.from(thrown);
         // The version is compacted, or ahead of a server that was restored from a backup.
         const isStale = error.code === GONE || error.message.includes("Too large resource version");
         if (isStale || !error.isTransient) this.resourceVersion = undefined;
         this.error = isStale ? undefined : error;
+        if (error.code === FORBIDDEN) this.clear();
         this.publish();
       }
 
       failures = performance.now() - started > 10_000 ? 0 : failures + 1;
       await sleep(this.error?.isTransient === false ? REJECTED_RETRY_MS : backoff(failures), signal);
     }
+  }
+
+  /** Objects that can no longer be watched must not look live. */
+  private clear() {
+    this.objects.clear();
+    this.isLoaded = false;
   }
 
   private path(parameters: Parameters<typeof withQuery>[1]): string {
@@ -96,7 +107,6 @@ export class Informer {
   private watch(signal: AbortSignal): Promise<void> {
     const { resourceVersion } = this;
     const options = { watch: true, allowWatchBookmarks: true, timeoutSeconds: WATCH_TIMEOUT_SECONDS, resourceVersion };
-    let partialLine = "";
 
     return this.transport.stream(this.path(options), signal, {
       onOpen: () => {
@@ -104,11 +114,7 @@ export class Informer {
         this.error = undefined;
         this.publish();
       },
-      onText: (text) => {
-        const lines = (partialLine + text).split("\n");
-        partialLine = lines.pop() ?? "";
-        for (const line of lines) if (line) this.apply(JSON.parse(line));
-      },
+      onText: splitLines((line) => this.apply(JSON.parse(line))),
     });
   }
 

@@ -1,10 +1,11 @@
 /** The writes that the page performs. Each names the object's UID, so it cannot hit a successor of the same name. */
 
-import { request } from "./api";
+import { request, requestWorkload } from "./api";
 import { groupOf, type Kind, objectPath, resourceOf, type WorkloadKind } from "./kinds";
 import type { KubeObject, Workload } from "./types";
 
 const MERGE_PATCH = "application/merge-patch+json";
+const APP_LABEL = "coracle.dev/app";
 
 export interface Access {
   verb: string;
@@ -23,10 +24,10 @@ export async function isAllowed({ kind, ...attributes }: Access, signal?: AbortS
 }
 
 /** Like `kubectl auth whoami`. */
-export async function currentUser(): Promise<string> {
+export async function currentUser(signal: AbortSignal): Promise<string> {
   const body = { apiVersion: "authentication.k8s.io/v1", kind: "SelfSubjectReview" };
   const path = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
-  const review = await request<{ status: { userInfo: { username: string } } }>(path, { method: "POST", body });
+  const review = await request<{ status: { userInfo: { username: string } } }>(path, { method: "POST", body, signal });
   return review.status.userInfo.username;
 }
 
@@ -34,7 +35,9 @@ function patch(path: string, body: unknown): Promise<unknown> {
   return request(`${path}?fieldManager=coracle-dashboard`, { method: "PATCH", contentType: MERGE_PATCH, body });
 }
 
-export function scale(kind: WorkloadKind, workload: Workload, replicas: number) {
+/** Fails, like `coracle scale`, if an autoscaler would undo the change. */
+export async function scale(kind: WorkloadKind, workload: Workload, replicas: number) {
+  await requestWorkload("autoscaling", workload, { query: { replicas } });
   const body = { metadata: { uid: workload.metadata.uid }, spec: { replicas } };
   return patch(`${objectPath(kind, workload)}/scale`, body);
 }
@@ -46,7 +49,16 @@ export function restart(kind: WorkloadKind, workload: Workload) {
   return patch(objectPath(kind, workload), body);
 }
 
-export function remove(kind: Kind, object: KubeObject) {
+/** Whether `coracle run` has created the object, along with others of the same name. */
+export function isApp({ kind, metadata }: KubeObject): boolean {
+  return ["Deployment", "Job"].includes(kind) && metadata.labels?.[APP_LABEL] === metadata.name;
+}
+
+/** An app is deleted as by `coracle delete`. */
+export async function remove(kind: Kind, object: KubeObject) {
+  const query = { uid: object.metadata.uid };
+  if (isApp(object) && (await requestWorkload("app", object, { method: "DELETE", query })).deleted) return;
+
   const body = { propagationPolicy: "Background", preconditions: { uid: object.metadata.uid } };
-  return request(objectPath(kind, object), { method: "DELETE", body });
+  await request(objectPath(kind, object), { method: "DELETE", body });
 }

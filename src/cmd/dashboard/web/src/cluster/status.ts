@@ -37,6 +37,13 @@ export function containerStatus(status: ContainerStatus | undefined): Status {
   return { text: reason || "Waiting", tone: !reason || STARTING_REASONS.includes(reason) ? "pending" : "bad" };
 }
 
+/** Describes how the container's latest run has ended, unless it succeeded. */
+export function lastExit(status: ContainerStatus | undefined): string | undefined {
+  const terminated = status?.state?.terminated ?? status?.lastState?.terminated;
+  if (!terminated || terminated.exitCode === 0) return undefined;
+  return [`Exit code ${terminated.exitCode}`, terminated.reason, terminated.message].filter(Boolean).join(", ");
+}
+
 export function podStatus(pod: Pod): Status {
   const { phase = "Pending", reason, initContainerStatuses = [], containerStatuses = [] } = pod.status ?? {};
   if (pod.metadata.deletionTimestamp) return TERMINATING;
@@ -91,26 +98,6 @@ export function replicaCounts({ kind, spec, status = {} }: Workload): [number, n
 /** Returns the revision of a Deployment's ReplicaSet, and 0 for any other object. */
 export function revisionOf({ metadata }: KubeObject): number {
   return Number(metadata.annotations?.["deployment.kubernetes.io/revision"] ?? 0);
-}
-
-/** `isFailing` depends on the workload's Pods and Events. */
-export function workloadStatus(workload: Workload, isFailing: boolean): Status {
-  const { kind, metadata, spec, status = {} } = workload;
-  const isTrue = (type: string) => condition(workload, type)?.status === "True";
-  if (metadata.deletionTimestamp) return TERMINATING;
-  if (isTrue("Complete")) return { text: "Complete", tone: "neutral" };
-  if (isTrue("Failed") || isTrue("ReplicaFailure")) return { text: "Failed", tone: "bad" };
-  if (isFailing && kind !== "Job") return { text: "Failing", tone: "bad" };
-  if (spec.suspend || spec.paused) return { text: spec.paused ? "Paused" : "Suspended", tone: "neutral" };
-  if (kind === "CronJob") return { text: "Scheduled", tone: "good" };
-  if (kind === "Job") return { text: "Running", tone: "pending" };
-  if (condition(workload, "Progressing")?.status === "False") return { text: "Stalled", tone: "bad" };
-
-  const [ready, desired] = replicaCounts(workload) ?? [0, 0];
-  const isOutdated = (status.observedGeneration ?? 0) < (metadata.generation ?? 0);
-  const hasOldPods = kind === "Deployment" && (status.updatedReplicas ?? 0) < (status.replicas ?? 0);
-  if (isOutdated || hasOldPods || ready !== desired) return { text: "Progressing", tone: "pending" };
-  return desired === 0 ? { text: "Scaled to zero", tone: "neutral" } : { text: "Ready", tone: "good" };
 }
 
 export function templateOf({ spec }: Workload): PodTemplate | undefined {

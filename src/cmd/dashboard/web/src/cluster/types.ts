@@ -48,15 +48,21 @@ export interface Container {
   volumeMounts?: { name: string; mountPath: string }[];
 }
 
+interface Termination {
+  reason?: string;
+  message?: string;
+  exitCode: number;
+}
+
 export interface ContainerStatus {
   name: string;
   ready: boolean;
   restartCount: number;
-  lastState?: { terminated?: object };
+  lastState?: { terminated?: Termination };
   state?: {
     running?: { startedAt?: string };
     waiting?: { reason?: string; message?: string };
-    terminated?: { reason?: string; message?: string; exitCode: number };
+    terminated?: Termination;
   };
 }
 
@@ -96,17 +102,13 @@ export interface Workload extends KubeObject {
     replicas?: number;
     completions?: number;
     paused?: boolean;
-    suspend?: boolean;
     schedule?: string;
     selector?: LabelSelector;
     template?: PodTemplate;
     jobTemplate?: { spec: { template: PodTemplate } };
   };
   status?: {
-    observedGeneration?: number;
-    replicas?: number;
     readyReplicas?: number;
-    updatedReplicas?: number;
     desiredNumberScheduled?: number;
     numberReady?: number;
     succeeded?: number;

@@ -1,7 +1,7 @@
 /** Small building blocks of all views. */
 
 import type { ComponentChildren } from "preact";
-import { type ApiError, isOutage } from "../cluster/api";
+import { type ApiError, isOutage, outage } from "../cluster/api";
 import { Observable, useObservable } from "../cluster/observable";
 import type { Status } from "../cluster/status";
 import { formatAge } from "../format";
@@ -57,6 +57,16 @@ export function ErrorNotice({ error, what }: { error: ApiError | undefined; what
   return (
     <p class={`notice ${isForbidden ? "pending" : "bad"}`} role="status">
       <strong>{isForbidden ? `No permission to read ${what}.` : `Failed to load ${what}.`}</strong> {error.message}
+    </p>
+  );
+}
+
+export function OutageBanner() {
+  const reason = useObservable(outage);
+  if (!reason) return null;
+  return (
+    <p class="notice bad banner" role="alert">
+      <strong>Reconnecting; the data may be out of date.</strong> {reason}
     </p>
   );
 }

@@ -3,7 +3,7 @@
 import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import type { Snapshot } from "../cluster/informer";
-import type { KubeObject } from "../cluster/types";
+import type { Metadata } from "../cluster/types";
 import { formatCount } from "../format";
 import { Empty, ErrorNotice } from "./common";
 
@@ -15,7 +15,13 @@ export interface Column<T> {
   isLong?: boolean;
   /** The sort key. Strings are also what the filter searches, and the default content. */
   value(row: T): string | number;
+  /** The sort key, if it is not the value. */
+  order?(row: T): number;
   render?(row: T): ComponentChildren;
+}
+
+interface Row {
+  metadata: Pick<Metadata, "uid" | "name">;
 }
 
 interface Props<T> {
@@ -44,7 +50,7 @@ const OVERSCAN_ROWS = 10;
 
 const savedViews = new Map<string | undefined, View>();
 
-export function DataTable<T extends KubeObject>({ what, snapshot, columns, href, initialSort, stateKey }: Props<T>) {
+export function DataTable<T extends Row>({ what, snapshot, columns, href, initialSort, stateKey }: Props<T>) {
   const [view, setView] = useState(
     savedViews.get(stateKey) ?? { filter: "", sort: initialSort ?? "Name", isDescending: false },
   );
@@ -75,6 +81,12 @@ export function DataTable<T extends KubeObject>({ what, snapshot, columns, href,
     const index = rows.findIndex((row) => row.metadata.uid === selectedUid);
     const isInFilter = event.target instanceof HTMLInputElement;
     if (!element || !(isInFilter || event.target === element)) return;
+
+    if (event.key === "Escape") {
+      // By default, the browser would clear the filter.
+      event.preventDefault();
+      element.focus();
+    }
 
     const selected = rows[Math.max(index, 0)];
     if (event.key === "Enter" && selected) location.hash = href(selected) ?? location.hash;
@@ -178,7 +190,7 @@ function Head<T>({
 }
 
 /** Keeps the rows that contain every word of the filter, and sorts them. Names break ties, so that rows do not jump. */
-function arrange<T extends KubeObject>(rows: T[], columns: Column<T>[], { filter, sort, isDescending }: View): T[] {
+function arrange<T extends Row>(rows: T[], columns: Column<T>[], { filter, sort, isDescending }: View): T[] {
   const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
   const matches = (row: T) => {
     const values = columns.map((column) => column.value(row)).filter((value) => typeof value === "string");
@@ -190,7 +202,7 @@ function arrange<T extends KubeObject>(rows: T[], columns: Column<T>[], { filter
   const compare = (one: string | number, other: string | number) => (one < other ? -1 : Number(one > other));
   const direction = isDescending ? -1 : 1;
   return (words.length > 0 ? rows.filter(matches) : rows)
-    .map((row) => ({ row, key: column?.value(row) ?? "", name: row.metadata.name }))
+    .map((row) => ({ row, key: (column?.order ?? column?.value)?.(row) ?? "", name: row.metadata.name }))
     .sort((one, other) => direction * compare(one.key, other.key) || compare(one.name, other.name))
     .map(({ row }) => row);
 }

@@ -2,10 +2,10 @@
 
 import type { ComponentType } from "preact";
 import { useState } from "preact/hooks";
-import { commandLine } from "../cluster/api";
+import { commandLine, requestWorkload } from "../cluster/api";
 import { useList, usePoll } from "../cluster/hooks";
 import { controllerOf, type DetailKind, formatSelector, isControlledBy, type WorkloadKind } from "../cluster/kinds";
-import { isAllowed, remove, restart, scale } from "../cluster/operations";
+import { isAllowed, isApp, remove, restart, scale } from "../cluster/operations";
 import { isPodReady } from "../cluster/status";
 import type { KubeObject, Workload } from "../cluster/types";
 import { ConfirmDialog } from "../components/dialog";
@@ -58,7 +58,9 @@ function Action<K extends DetailKind, T extends KubeObject>(props: ActionProps<K
   const allowed = usePoll(uid, ACCESS_INTERVAL_MS, (signal) =>
     isAllowed({ verb, kind, subresource, namespace, name }, signal),
   );
-  const obstacle = allowed.value === false ? `No permission to ${label.toLowerCase()} this ${kind}` : props.obstacle;
+  const denial =
+    allowed.value === false ? `No permission to ${label.toLowerCase()} this ${kind}` : "Checking permission…";
+  const obstacle = allowed.value ? props.obstacle : denial;
 
   return (
     <>
@@ -72,6 +74,9 @@ function Action<K extends DetailKind, T extends KubeObject>(props: ActionProps<K
 
 function ScaleDialog({ kind, object, onClose }: DialogProps) {
   const [replicas, setReplicas] = useState(String(object.spec.replicas ?? 1));
+  const autoscaling = usePoll(/^\d{1,9}$/.test(replicas) ? replicas : undefined, ACCESS_INTERVAL_MS, (signal) =>
+    requestWorkload("autoscaling", object, { query: { replicas }, signal }),
+  );
   return (
     <ConfirmDialog
       title={`Scale ${object.metadata.name}`}
@@ -93,6 +98,11 @@ function ScaleDialog({ kind, object, onClose }: DialogProps) {
         />
       </label>
       <p class="muted">{replicas === "0" ? "All Pods will be stopped." : `Currently ${object.spec.replicas ?? 1}.`}</p>
+      {autoscaling.value?.warnings.map((warning) => (
+        <p key={warning} class="notice pending">
+          {warning}
+        </p>
+      ))}
     </ConfirmDialog>
   );
 }
@@ -166,6 +176,7 @@ function DeleteDialog({ kind, object, onClose }: DialogProps<DetailKind, KubeObj
         This deletes <b>{name}</b> {kind !== "Pod" && "and its Pods "}from the namespace <b>{namespace}</b>.{" "}
         {owner ? `Its ${owner.kind} may create a replacement.` : "It cannot be undone."}
       </p>
+      {isApp(object) && <p>The app's Service, Ingress and autoscaler are deleted too. Its data and secrets stay.</p>}
     </ConfirmDialog>
   );
 }

@@ -1,21 +1,21 @@
-/** The replicated databases and the key-value stores of an app. */
+/** The locations of a workload's data, as `coracle status` prints them, and the sizes of its databases and stores. */
 
-import { readSummary } from "../cluster/api";
+import { requestWorkload } from "../cluster/api";
 import { usePoll } from "../cluster/hooks";
 import type { Workload } from "../cluster/types";
 import { Card, ErrorNotice, SmallTable } from "../components/common";
 import { formatBytes, formatCount } from "../format";
 
 const INTERVAL_MS = 10_000;
-/** The kinds that the CLI treats as apps. */
-const KINDS = ["Deployment", "Job"];
 
 type Row = [name: string, size: string];
 
-export function Data({ workload: { kind, metadata } }: { workload: Workload }) {
-  const key = KINDS.includes(kind) ? metadata.uid : undefined;
-  const { value, error } = usePoll(key, INTERVAL_MS, (signal) => readSummary("data", metadata, signal));
-  if (error || !value) return <ErrorNotice error={error} what="databases and stores" />;
+export function Data({ workload }: { workload: Workload }) {
+  const { uid, generation } = workload.metadata;
+  const { value, error } = usePoll(`${uid}/${generation}`, INTERVAL_MS, (signal) =>
+    requestWorkload("data", workload, { signal }),
+  );
+  if (error || !value) return <ErrorNotice error={error} what="the locations of data" />;
 
   const rows = [
     ...value.databases.map(({ name, size }): Row => [`Database ${name}`, formatBytes(size)]),
@@ -24,10 +24,16 @@ export function Data({ workload: { kind, metadata } }: { workload: Workload }) {
       return [title, `${hasMore ? "More than " : ""}${formatCount(keys)} ${keys === 1 ? "key" : "keys"}`];
     }),
   ];
-  if (rows.length === 0) return null;
+  if (value.locations.length === 0 && rows.length === 0) return null;
   return (
     <Card title="Data">
-      <SmallTable head={["Name", "Size"]} rows={rows} />
+      <ul>
+        {value.locations.map((location) => (
+          <li key={location}>{location}</li>
+        ))}
+      </ul>
+      {value.error && <p class="notice pending">Failed to read the sizes: {value.error}</p>}
+      {rows.length > 0 && <SmallTable head={["Name", "Size"]} rows={rows} />}
     </Card>
   );
 }

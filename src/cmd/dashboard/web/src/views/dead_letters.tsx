@@ -1,6 +1,6 @@
 /** The number of a workload's messages whose handler has failed. */
 
-import { commandLine, readSummary } from "../cluster/api";
+import { commandLine, requestWorkload } from "../cluster/api";
 import { usePoll } from "../cluster/hooks";
 import type { Workload } from "../cluster/types";
 import { ErrorNotice } from "../components/common";
@@ -13,7 +13,7 @@ const KINDS = ["Deployment", "StatefulSet", "DaemonSet"];
 export function DeadLetters({ workload }: { workload: Workload }) {
   const { name, uid } = workload.metadata;
   const key = KINDS.includes(workload.kind) ? uid : undefined;
-  const { value, error } = usePoll(key, INTERVAL_MS, (it) => readSummary("dead-letters", workload.metadata, it));
+  const { value, error } = usePoll(key, INTERVAL_MS, (signal) => requestWorkload("dead-letters", workload, { signal }));
   const count = value?.count;
   if (error || !count) return <ErrorNotice error={error} what="dead letters" />;
 

@@ -1,7 +1,7 @@
 /** The page of one node, workload or Pod. */
 
 import type { ComponentChildren } from "preact";
-import { useWorkloadStatus } from "../cluster/failing";
+import { useWorkloadStatus } from "../cluster/health";
 import { useObject } from "../cluster/hooks";
 import { fieldEquals, formatSelector, type WorkloadKind } from "../cluster/kinds";
 import * as status from "../cluster/status";
@@ -115,7 +115,7 @@ function PodDetail({ route, pod }: { route: ObjectRoute; pod: Pod }) {
 function WorkloadDetail({ route, kind, workload }: { route: ObjectRoute; kind: WorkloadKind; workload: Workload }) {
   const descendants = useDescendants(workload);
   const { pods, selection } = descendants;
-  const statusOf = useWorkloadStatus(selection);
+  const health = useWorkloadStatus(workload.metadata.namespace)(workload);
   const figures = useWasmFigures(workload.metadata.uid, pods.items);
   const fields = {
     [kind === "Job" ? "Completions" : "Ready"]: status.replicaCounts(workload)?.join(" of "),
@@ -127,7 +127,12 @@ function WorkloadDetail({ route, kind, workload }: { route: ObjectRoute; kind: W
   const actions = <WorkloadActions kind={kind} object={workload} />;
   const tabs = { Pods: <PodTable pods={pods} selection={selection} />, Logs: <Logs pods={pods.items} /> };
   return (
-    <Frame route={route} object={workload} status={statusOf(workload)} actions={actions} tabs={tabs}>
+    <Frame route={route} object={workload} status={health} actions={actions} tabs={tabs}>
+      {health.reason && (
+        <p class={`notice ${health.tone}`} role="status">
+          <strong>{health.text}.</strong> {health.reason}
+        </p>
+      )}
       <FailedRequests namespace={workload.metadata.namespace} pods={pods.items} />
       <DeadLetters workload={workload} />
       <Network workload={workload} />
@@ -214,7 +219,7 @@ function Details({ object, fields }: { object: KubeObject; fields: Record<string
 function Containers({ pod }: { pod: Pod }) {
   const rows = status.podContainers(pod).map(({ name, image }): [string, ...ComponentChildren[]] => {
     const current = status.containerStatuses(pod).find((candidate) => candidate.name === name);
-    const { message } = current?.state?.waiting ?? current?.state?.terminated ?? {};
+    const message = [status.lastExit(current), current?.state?.waiting?.message].filter(Boolean).join("; ");
     return [name, image, <Badge key="state" {...status.containerStatus(current)} />, current?.restartCount, message];
   });
   return (

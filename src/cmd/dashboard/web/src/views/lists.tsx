@@ -1,7 +1,7 @@
 /** The tables of nodes, workloads, Pods and events. */
 
 import { useMemo } from "preact/hooks";
-import { type StatusOf, useWorkloadStatus } from "../cluster/failing";
+import { type StatusOf, useWorkloadStatus } from "../cluster/health";
 import { useList, usePoll } from "../cluster/hooks";
 import type { Selection, Snapshot } from "../cluster/informer";
 import { controllerOf, detailKindOf, WORKLOAD_KINDS } from "../cluster/kinds";
@@ -120,7 +120,7 @@ export function useWorkloads(namespace: string) {
 
 export function WorkloadList({ namespace }: { namespace: string }) {
   const { snapshot, failed } = useWorkloads(namespace);
-  const statusOf = useWorkloadStatus({ namespace });
+  const statusOf = useWorkloadStatus(namespace);
   const columns = useMemo(() => workloadColumns(statusOf), [statusOf]);
   return (
     <>

@@ -1,6 +1,6 @@
 /** The URLs of a workload, as `coracle status` prints them, and the addresses of its Services. */
 
-import { readSummary } from "../cluster/api";
+import { requestWorkload } from "../cluster/api";
 import { useList, usePoll } from "../cluster/hooks";
 import { templateOf } from "../cluster/status";
 import type { Service, Workload } from "../cluster/types";
@@ -10,7 +10,7 @@ import { Card, ErrorNotice, Fields } from "../components/common";
 const INTERVAL_MS = 30_000;
 
 export function Network({ workload }: { workload: Workload }) {
-  const { namespace, uid } = workload.metadata;
+  const { namespace } = workload.metadata;
   const services = useList("Service", { namespace });
   const ingresses = useList("Ingress", { namespace });
   const selecting = services.items.filter((service) => selects(service, templateOf(workload)?.metadata?.labels));
@@ -21,8 +21,8 @@ export function Network({ workload }: { workload: Workload }) {
   // Every URL leads through a Service. A new key loads the URLs at once.
   const versions = [...selecting, ...ingresses.items].map(({ metadata }) => metadata.resourceVersion);
   const key = selecting.length > 0 ? versions.join() : undefined;
-  const summary = usePoll(key, INTERVAL_MS, (signal) => readSummary("urls", workload.metadata, signal));
-  const urls = summary.value?.uid === uid ? summary.value.urls : [];
+  const summary = usePoll(key, INTERVAL_MS, (signal) => requestWorkload("urls", workload, { signal }));
+  const urls = summary.value?.urls ?? [];
 
   const error = services.error ?? ingresses.error ?? summary.error;
   if (selecting.length === 0 && !error) return null;

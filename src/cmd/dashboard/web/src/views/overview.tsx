@@ -2,7 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 import { request } from "../cluster/api";
-import { useWorkloadStatus } from "../cluster/failing";
+import { useWorkloadStatus } from "../cluster/health";
 import { useList, usePoll } from "../cluster/hooks";
 import type { Snapshot } from "../cluster/informer";
 import { eventTime, memberStatus, nodeStatus, podStatus, type Status } from "../cluster/status";
@@ -17,7 +17,7 @@ const MEMBERS_INTERVAL_MS = 5000;
 const WARNINGS_MAX = 6;
 
 export function Overview({ namespace }: { namespace: string }) {
-  const workloadStatus = useWorkloadStatus({ namespace });
+  const workloadStatus = useWorkloadStatus(namespace);
   return (
     <div class="stack">
       <div class="tiles">

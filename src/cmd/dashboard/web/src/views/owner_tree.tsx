@@ -2,7 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
-import { type StatusOf, useWorkloadStatus } from "../cluster/failing";
+import { type StatusOf, useWorkloadStatus } from "../cluster/health";
 import { useList, useObject } from "../cluster/hooks";
 import type { Selection, Snapshot } from "../cluster/informer";
 import { controllerOf, detailKindOf, formatSelector, isControlledBy } from "../cluster/kinds";
@@ -51,9 +51,7 @@ export function OwnerTree({ object, descendants }: { object: Pod | Workload; des
   const parent = useController(object);
   const grandparent = useController(parent?.object);
   const objects = [...(descendants?.controllers.items ?? []), ...(descendants?.pods.items ?? [])];
-  const root = grandparent?.object ?? parent?.object ?? object;
-  const labelSelector = isPod(root) ? "" : formatSelector(root.spec.selector);
-  const statusOf = useWorkloadStatus(labelSelector ? { namespace: root.metadata.namespace, labelSelector } : undefined);
+  const statusOf = useWorkloadStatus(object.metadata.namespace);
 
   let tree = (
     <Item reference={referenceTo(object)} object={object} statusOf={statusOf} isCurrent>
