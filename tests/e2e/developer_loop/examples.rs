@@ -1,4 +1,4 @@
-//! Runs each example once. The tutorials' tests cover `hello-http`, `key-value`, `sqlite-orders` and `mqtt-sensors`.
+//! Runs each example once. The tutorials' tests cover `hello-http`, `key-value`, `sqlite-orders`, `mqtt-sensors` and `fleet-*`.
 
 use std::{fs, path::Path, process::Command};
 
