@@ -325,7 +325,7 @@ pub struct Arguments {
     /// Path to runwasi's `containerd-shim-wasmtime-v1`. Without it, the Pods of the Kubernetes node are Linux containers
     #[arg(long, value_name = "FILE", help_heading = "Binaries")]
     pub runwasi: Option<PathBuf>,
-    /// Path to `kubectl`, for `density`, `crds` and `soak`
+    /// Path to `kubectl`, for `density`, `crds`, `fleet` and `soak`
     #[arg(long, default_value = ".tools/bin/kubectl", value_name = "FILE", help_heading = "Binaries")]
     pub kubectl: PathBuf,
     /// Path to `wasmtime`. Defaults to .tools/bin/wasmtime if it exists, and otherwise to the one in $PATH

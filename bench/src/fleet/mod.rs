@@ -1,9 +1,14 @@
 //! `bench fleet`: the cost of a fleet, for its sites and for its hub.
 
 mod real;
+mod rollout;
 mod simulated;
 
-use std::{fs, net::SocketAddr, path::PathBuf};
+use std::{
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
 
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
@@ -30,7 +35,7 @@ pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchEr
         let project = &on_new_thread(async || Project::create(arguments, Language::Javascript).await)?;
         on_new_thread(async || project.build(arguments).await)?;
         with_testbed(arguments, async |_| {
-            real::measure(arguments, &Hub::start(arguments, &[]).await?, project, report).await
+            real::measure(arguments, &mut Hub::start(arguments, &[]).await?, project, report).await
         })?;
     }
     if arguments.simulated_sites > 0 {
@@ -79,7 +84,15 @@ impl<'a> Hub<'a> {
 
     /// Returns the command line, with the hub as its cluster.
     fn command(&self) -> Command {
-        let mut command = Command::new(&self.arguments.coracle);
+        self.client(&self.arguments.coracle)
+    }
+
+    fn kubectl(&self) -> Command {
+        self.client(&self.arguments.kubectl)
+    }
+
+    fn client(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
         command::isolate_from_host(&mut command).env("KUBECONFIG", self.dir.path().join("hub/admin.kubeconfig"));
         command
     }

@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{CHANNEL, Hub};
+use super::{CHANNEL, Hub, rollout};
 use crate::{
     Arguments,
     command::{self, Log},
@@ -39,7 +39,7 @@ struct Site {
 
 pub async fn measure(
     arguments: &Arguments,
-    hub: &Hub<'_>,
+    hub: &mut Hub<'_>,
     project: &Project,
     report: &mut Report,
 ) -> Result<(), BenchError> {
@@ -50,7 +50,9 @@ pub async fn measure(
             sites.push(Site::start(arguments, hub, number).await?);
         }
         measure_idle(arguments, &sites, report).await?;
-        measure_edits(arguments, hub, project, &sites[1..], report).await
+        measure_edits(arguments, hub, project, &sites[1..], report).await?;
+        rollout::measure(arguments, hub, &Vec::from_iter(sites[1..].iter().map(|site| site.name.as_str())), report)
+            .await
     };
     let result = measure().await;
 
@@ -80,7 +82,7 @@ async fn measure_edits(
     report: &mut Report,
 ) -> Result<(), BenchError> {
     let mut deploy = hub.command();
-    deploy.args(["deploy", "--channel", CHANNEL, "--timeout=900"]).arg(project.dir());
+    deploy.args(["deploy", "--channel", CHANNEL, "--timeout=900", "--waves=100%"]).arg(project.dir());
     deploy.env("CORACLE_CACHE_DIR", project.cache_dir(arguments)?);
 
     let follow = async |sites: &[Site]| {

@@ -4,7 +4,7 @@
 
 use std::{fs, future::ready, io, sync::Arc, time::Duration};
 
-use ::fleet::protocol::{ALPN, ENROLL_PATH, REPORT_PATH, SESSION_PATH};
+use ::fleet::protocol::{ALPN, ENROLL_PATH, INSTANCE_HEADER, REPORT_PATH, SESSION_PATH};
 use component_base::Backoff;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{Request, Response, header, request};
@@ -112,7 +112,7 @@ impl Site {
     /// Returns a future that ends with the session.
     async fn open_session(&self) -> Result<impl Future<Output = ()> + use<>, BoxError> {
         let mut sender = self.connect().await?;
-        let session = Request::get(url(&format!("{SESSION_PATH}{}", self.name)));
+        let session = Request::get(url(&format!("{SESSION_PATH}{}", self.name))).header(INSTANCE_HEADER, &self.name);
         let mut assignments = call(&mut sender, session, String::new()).await?.into_body();
         assignments.frame().await.ok_or("the session has ended")??;
 
