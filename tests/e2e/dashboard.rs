@@ -29,7 +29,6 @@ fn run_in_chromium(npm: Command, script: &str, data: &Path, admin: &Admin) {
     let out = String::from_utf8_lossy(&output.stdout);
     let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && out.contains("pass "), "{out}{err}{}", admin.last_logs());
-    println!("{out}");
 }
 
 #[test]

@@ -3,11 +3,13 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { once } from "node:events";
-import { type ClientHttp2Session, connect, type OutgoingHttpHeaders } from "node:http2";
+import { type ClientHttp2Session, type ClientHttp2Stream, connect, type OutgoingHttpHeaders } from "node:http2";
 import { createInterface } from "node:readline";
+import { setTimeout } from "node:timers/promises";
 import tls from "node:tls";
 
 const CONCURRENT_ENROLLMENTS = 16;
+const RETRY_MS = 250;
 
 /** Returns the fields of a site's report for its channel. */
 export type Behaviour = (site: string, digest: string) => { state: string; message?: string; problem?: string };
@@ -44,10 +46,12 @@ export class Sites {
     const session = connect(this.hub, { createConnection: () => tls.connect(options) });
     this.sessions.set(name, session);
 
-    const send = async (headers: OutgoingHttpHeaders, body?: object) => {
+    const send = async (headers: OutgoingHttpHeaders, body?: object): Promise<ClientHttp2Stream> => {
       const stream = session.request(headers);
       if (body) stream.end(JSON.stringify(body));
       const [response] = await once(stream, "response");
+      // The hub's cache may lack a Site that has just enrolled. A real site retries too.
+      if (response[":status"] === 503) return setTimeout(RETRY_MS).then(() => send(headers, body));
       assert.ok(response[":status"] < 300, `${name}: ${headers[":path"]} returned ${response[":status"]}`);
       return stream;
     };
