@@ -1,6 +1,9 @@
 //! A site's state after it has applied a version, and the hub's metrics and Events.
 
+use std::{thread, time::Duration};
+
 use super::{CHANNEL, Hub, assert_serves, shop};
+use crate::developer_loop::{cli, expect_exit};
 
 fn wait_for_metric(hub: &Hub, series: &str) {
     hub.cluster.poll(|| {
@@ -42,4 +45,22 @@ fn site_is_current_only_while_it_is_connected_and_its_workloads_work() {
 
     let reasons = hub.cluster.kubectl(&["get", "events", "--output=jsonpath={.items[*].reason}"]);
     assert!(["Degraded", "Recovered", "Complete"].iter().all(|reason| reasons.contains(reason)), "{reasons}");
+}
+
+#[test]
+fn clean_restart_of_a_host_is_no_crash() {
+    let hub = Hub::start();
+    let mut site = hub.add_site("berlin", &[]);
+    hub.publish(0, &shop("1"), &[]);
+
+    // Only the exit of a container that has served for ten seconds counts.
+    thread::sleep(Duration::from_secs(11));
+    site.stop();
+    site.start();
+    site.poll(|| match site.kubectl(&["get", "pods", "--no-headers"]) {
+        pods if Vec::from_iter(pods.split_whitespace().skip(1).take(3)) == ["1/1", "Running", "1"] => Ok(()),
+        pods => Err(pods),
+    });
+    let (status, _) = expect_exit(0, &mut cli(&site, &["status", "shop"]));
+    assert!(!status.contains("Failing"), "{status}");
 }

@@ -179,7 +179,11 @@ fn config_map(name: &str) -> Value {
 }
 
 fn shop_address(site: &Cluster) -> SocketAddr {
-    SocketAddr::new(site.field("service/shop", ".spec.clusterIP").parse().expect("an IP"), PORT)
+    let port = site.field("service/shop", ".spec.ports[0].port");
+    SocketAddr::new(
+        site.field("service/shop", ".spec.clusterIP").parse().expect("an IP"),
+        port.parse().expect("a port"),
+    )
 }
 
 /// Asserts that all objects of the app have `version`, and waits until its Service responds with that.
@@ -196,7 +200,7 @@ fn assert_serves(site: &Cluster, version: &str) {
 fn wait_for_variable(site: &Cluster, name: &str, value: &str) {
     let address = shop_address(site);
     site.poll(|| match http::get(address, &format!("/env/{name}")) {
-        Ok(response) if response.body == value => Ok(()),
+        Ok(response) if response.code == 200 && response.body == value => Ok(()),
         response => Err(format!("{name} is not {value:?}: {response:?}")),
     });
 }

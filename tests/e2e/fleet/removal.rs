@@ -1,6 +1,6 @@
 //! `coracle site unfollow`.
 
-use super::{CHANNEL, Hub, text};
+use super::{CHANNEL, Hub, shop, text};
 use crate::{
     cluster::guest,
     developer_loop::{cli, expect_exit},
@@ -49,4 +49,24 @@ fn removed_app_keeps_its_data_unless_that_is_deleted_too() {
     assert!(keys("other").contains("key") && !keys("shop").contains("key"));
     assert_eq!(names("secrets"), "");
     site.wait_for("delete", "persistentvolumeclaim/data");
+}
+
+#[test]
+fn deletion_ends_at_once_and_keeps_the_data_of_an_app_that_another_channel_has() {
+    let hub = Hub::start();
+    let site = hub.add_site("berlin", &[]);
+    let sql = |statement: &str| expect_exit(0, &mut cli(&site, &["sql", "cluster:shop", statement])).0;
+    hub.coracle(0, &["site", "follow", "other:stable", "berlin"]);
+    for channel in [CHANNEL, "other:stable"] {
+        hub.publish_to(channel, 0, &shop("1"), &[]);
+    }
+    sql("CREATE TABLE orders AS SELECT 'kept' AS item");
+
+    // As from a shell variable that is not set.
+    hub.coracle(2, &["site", "unfollow", "shop", "--selector=", "--prune", "--delete-data", "--yes"]);
+    let (_, stderr) = hub.coracle(0, &["site", "unfollow", "shop", "berlin", "--prune", "--delete-data", "--yes"]);
+    assert!(stderr.contains("Deployment shop was not pruned, so its data stays"), "{stderr}");
+
+    hub.coracle(0, &["site", "unfollow", "other", "berlin", "--prune"]);
+    assert!(sql("SELECT item FROM orders").contains("kept"));
 }

@@ -45,7 +45,9 @@ fn app_reaches_only_the_offered_service_which_learns_the_site() {
     hub.cluster.start();
     wait_for_response(&site, HEADERS_PATH, 200);
 
-    hub.coracle(0, &["site", "withdraw", "collector", "berlin"]);
+    hub.coracle(0, &["site", "offer", "collector", "--all"]);
+    assert!(hub.coracle(0, &["site", "withdraw", "collector", "berlin"]).1.contains("still offered to all sites"));
+    hub.coracle(0, &["site", "withdraw", "collector", "--all"]);
     wait_for_response(&site, HEADERS_PATH, 403);
 }
 

@@ -8,7 +8,11 @@ use serde_json::json;
 use super::{
     CHANNEL, Hub, object, shop, shop_with_secrets,
     stolen::{SITE_ALPN, Thief, identity},
-    wait_for_variable,
+    text, wait_for_variable,
+};
+use crate::{
+    cluster::guest,
+    developer_loop::{cli, expect_exit},
 };
 
 #[test]
@@ -62,6 +66,33 @@ fn site_keeps_the_previous_secrets_if_the_new_ones_break_the_app() {
 }
 
 #[test]
+fn command_reports_the_sites_that_do_not_use_its_secret() {
+    let hub = Hub::start();
+    let site = hub.add_site("berlin", &[]);
+    assert!(hub.set_secrets(0, "berlin", "TOKEN=first").contains("no version of these sites has the app shop"));
+    hub.publish(0, &shop_with_secrets("1", &["TOKEN"]), &[]);
+    assert!(hub.set_secrets(1, "berlin,region=north", "TOKEN=mixed").contains("either names or a selector"));
+
+    hub.coracle(0, &["site", "hold", "berlin"]);
+    assert_eq!(hub.set_secrets(0, "berlin", "TOKEN=second").trim(), "Sites: 1 held");
+    hub.coracle(0, &["site", "resume", "berlin"]);
+    wait_for_variable(&site, "TOKEN", "second");
+}
+
+#[test]
+fn resume_restores_the_secret_of_the_hub_that_was_deleted_on_site() {
+    let hub = Hub::start();
+    let site = hub.add_site("berlin", &[]);
+    hub.set_secrets(0, "berlin", "TOKEN=of-the-hub");
+    hub.coracle(0, &["deploy", text(&guest("probe-http.wasm")), "--name=shop", "--channel=stable"]);
+
+    expect_exit(0, &mut cli(&site, &["secret", "delete", "TOKEN", "--app=shop"]));
+    wait_for_variable(&site, "TOKEN", "");
+    hub.coracle(0, &["site", "resume", "berlin"]);
+    wait_for_variable(&site, "TOKEN", "of-the-hub");
+}
+
+#[test]
 fn site_with_keys_takes_only_the_secrets_that_the_version_declares() {
     let hub = Hub::start();
     let [key, public] = hub.create_key("trusted");
@@ -88,10 +119,7 @@ fn stolen_site_reads_no_secret_of_another_site_or_app() {
     hub.set_secrets(0, "berlin", "OWN=1");
     hub.set_secrets(0, "paris", "OF_PARIS=1");
     hub.set_secrets(0, "region=south", "OF_THE_SOUTH=1");
-    hub.coracle(
-        0,
-        &["secret", "set", "--app=bank", "--env-file", super::text(&hub.file("secrets.env")), "--all-sites"],
-    );
+    hub.coracle(0, &["secret", "set", "--app=bank", "--env-file", text(&hub.file("secrets.env")), "--all-sites"]);
 
     let mut thief = Thief::connect(&hub, &stolen, SITE_ALPN);
     assert_eq!(thief.open_session("paris"), 401);

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Has the [`id`] of a Job. The API server rejects a changed template, and the Job then keeps its old ID.
-const ANNOTATION: &str = "coracle.dev/job-id";
+const ANNOTATION: &str = "fleet.coracle.dev/job-id";
 
 /// Records which of the Jobs among `manifests` have succeeded.
 pub async fn record(client: &Client, records: &Records, manifests: &[Manifest]) -> kube::Result<()> {

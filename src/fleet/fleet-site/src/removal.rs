@@ -18,7 +18,14 @@ use crate::{
 const STOP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
 
 /// `objects` are those of the channel's last version. A failed call can be repeated.
-pub async fn run(site: &Site, bundle: &Bundle, mut objects: Vec<Manifest>, deletes_data: bool) -> Result<(), BoxError> {
+///
+/// Returns a note about the data that stays. That is no error, because a retry would delete it at some later time.
+pub async fn run(
+    site: &Site,
+    bundle: &Bundle,
+    mut objects: Vec<Manifest>,
+    deletes_data: bool,
+) -> Result<String, BoxError> {
     if site.config.keys.is_some() {
         return Err(
             "this site verifies signatures, so the hub cannot remove its apps; publish a signed version without them"
@@ -33,9 +40,10 @@ pub async fn run(site: &Site, bundle: &Bundle, mut objects: Vec<Manifest>, delet
         bundle.replace(Vec::new(), Vec::new()).await?;
     }
     if !deletes_data {
-        return Ok(());
+        return Ok(String::new());
     }
 
+    let mut notes = Vec::new();
     for manifest in &objects {
         let Some(mut removed) = [&manifest.object].into_iter().chain(&manifest.fallback).find_map(App::from_object)
         else {
@@ -48,7 +56,8 @@ pub async fn run(site: &Site, bundle: &Bundle, mut objects: Vec<Manifest>, delet
         others.extend(cron_jobs.into_iter().map(App::from));
         // Pruning keeps an object that another channel has too, or that holds data.
         if others.iter().any(|other| other.kind == removed.kind && other.name == removed.name) {
-            return Err(format!("{} {} was not pruned, so its data stays", removed.kind, removed.name).into());
+            notes.push(format!("{} {} was not pruned, so its data stays", removed.kind, removed.name));
+            continue;
         }
 
         // A Pod that is stopping could write again.
@@ -56,5 +65,5 @@ pub async fn run(site: &Site, bundle: &Bundle, mut objects: Vec<Manifest>, delet
         stopped.map_err(|_| format!("the Pods of {} have not stopped", removed.name))?;
         inventory::delete(&app_client(site, &removed.namespace, &removed.name), &removed, &others).await?;
     }
-    Ok(())
+    Ok(notes.join("; "))
 }

@@ -19,7 +19,7 @@ use crate::{
     workloads::{namespace, readings},
 };
 
-const CONFIG_ANNOTATION: &str = "coracle.dev/config-hash";
+const CONFIG_ANNOTATION: &str = "fleet.coracle.dev/config-hash";
 const HASH_DIGITS: usize = 16;
 /// Removing it would restart the Pods.
 const RESTART_FIELD: &str = "f:kubectl.kubernetes.io/restartedAt";

@@ -18,7 +18,9 @@ use serde_json::json;
 use crate::{Site, templates::short_hash, workloads::namespace};
 
 /// Has a hash of each value that the hub has provided, as JSON. A secret whose value has that hash is the hub's.
-const ANNOTATION: &str = "coracle.dev/hub-values";
+const ANNOTATION: &str = "fleet.coracle.dev/hub-values";
+/// Counts the writes that have restored a value of the hub, so that each of those changes the [`fingerprint`].
+const RESTORES_ANNOTATION: &str = "fleet.coracle.dev/restores";
 
 type Hashes = BTreeMap<String, String>;
 
@@ -63,7 +65,8 @@ pub async fn write(
 /// Returns a string that changes with the hub's secrets of an app, or `None` if it has none.
 pub async fn fingerprint(client: &Client, namespace: &str, app: &str) -> kube::Result<Option<String>> {
     let app = AppClient::new(client.clone(), namespace, app, Reporter::new(drop));
-    Ok(Store(&app).get().await?.and_then(|secret| secret.annotations().get(ANNOTATION).cloned()))
+    let Some(secret) = Store(&app).get().await? else { return Ok(None) };
+    Ok(secret.annotations().get(ANNOTATION).map(|hashes| format!("{hashes} {}", restores(&secret))))
 }
 
 impl Changes {
@@ -106,6 +109,10 @@ fn merge(secret: &mut Secret, provided: &[&AppSecret]) {
     let mut later = Hashes::new();
     for AppSecret { name, value, is_site_specific, .. } in provided {
         let has_changed = earlier.get(name) != Some(&hash(value));
+        if !has_changed && self::value(secret, name).is_none() {
+            let count = restores(secret).wrapping_add(1);
+            secret.annotations_mut().insert(RESTORES_ANNOTATION.to_owned(), count.to_string());
+        }
         if is_from_hub(secret, name) || (*is_site_specific && has_changed) {
             set(secret, name, Some(value));
         }
@@ -124,6 +131,10 @@ fn set(secret: &mut Secret, name: &str, value: Option<&ByteString>) {
         Some(value) => data.insert(name.to_owned(), value.clone()),
         None => data.remove(name),
     };
+}
+
+fn restores(secret: &Secret) -> u32 {
+    secret.annotations().get(RESTORES_ANNOTATION).and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 
 fn hashes(secret: &Secret) -> Hashes {

@@ -44,20 +44,21 @@ pub fn rollback_target(rollout: &Status, previous: Option<String>) -> Option<Str
         return previous;
     }
     let (current, earlier) = rollout.history.split_first()?;
-    let complete = earlier.iter().find(|entry| entry.outcome == Phase::Complete && entry.content != current.content);
-    complete.map(|entry| entry.version.digest.clone())
+    // Repeating the rollback of a halted version must not take the fleet further back.
+    let complete = earlier.iter().find(|entry| entry.outcome == Phase::Complete);
+    complete.filter(|entry| entry.content != current.content).map(|entry| entry.version.digest.clone())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The digest of each version is its index, and `0` is the current one.
+    /// The digest of each version is its index, and `0` is the current one. An outcome may be followed by the content.
     fn target(outcomes: &[&str], baseline: usize) -> Option<String> {
         let version = |index: usize| json!({"digest": index.to_string(), "number": 9 - index});
         let history = outcomes.iter().enumerate().map(|(index, outcome)| {
-            json!({"digest": index.to_string(), "number": 9 - index, "content": index.to_string(), "publisher": "",
-                "time": "2027-01-01T00:00:00Z", "outcome": outcome, "message": ""})
+            json!({"digest": index.to_string(), "number": 9 - index, "content": outcome.split_once(' ').map_or(index.to_string(), |it| it.1.to_owned()), "publisher": "",
+                "time": "2027-01-01T00:00:00Z", "outcome": outcome.split(' ').next(), "message": ""})
         });
         let status = json!({"version": version(0), "baseline": version(baseline), "history": Vec::from_iter(history)});
         rollback_target(&serde_json::from_value(status).unwrap(), Some("1".to_owned()))
@@ -69,5 +70,6 @@ mod tests {
         assert_eq!(target(&["Halted", "Halted", "Complete"], 2).as_deref(), Some("2"));
         assert_eq!(target(&["Complete", "Halted", "Complete"], 0).as_deref(), Some("2"));
         assert_eq!(target(&["Complete", "Halted"], 0), None);
+        assert_eq!(target(&["Complete same", "Halted", "Complete same", "Complete"], 0), None);
     }
 }

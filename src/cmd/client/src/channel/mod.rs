@@ -17,7 +17,7 @@ use signature::{PrivateKey, SigningError};
 
 use self::pace::{Pace, WindowOptions};
 pub use self::publish::Publisher;
-pub(crate) use self::spread::{architectures, summary};
+pub(crate) use self::spread::{architectures, read_version, summary};
 use crate::ClientError;
 
 /// Subcommands of `coracle channel`.
@@ -160,7 +160,7 @@ pub enum ChannelError {
         .0.display()
     )]
     Skipped(PathBuf),
-    #[error("{0} has no previous version; promote one with `coracle channel promote`")]
+    #[error("{0} has no previous version to return to; promote one of `coracle channel history`")]
     NoPrevious(Channel),
     #[error("{0} has no version; publish one with `coracle deploy --channel` or `coracle channel publish`")]
     Empty(Channel),

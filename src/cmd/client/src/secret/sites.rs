@@ -1,13 +1,18 @@
 //! `coracle secret` with `--sites`: stores secrets at a hub, which sends them to its sites.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
+use apimachinery::selectors::{LabelSelector, Operator};
 use clap::Args;
 use cli_base::{
     CliError, heading,
-    output::{Format, print_json, print_line},
+    output::{Format, print_hint, print_json, print_line},
 };
-use fleet::grants::{Key, Kind, Scope};
+use fleet::{
+    artifact,
+    grants::{Key, Kind, Scope},
+    references,
+};
 use k8s_openapi::ByteString;
 use kube::Client;
 use rollout::secret::store::Changes;
@@ -15,6 +20,7 @@ use serde_json::json;
 
 use crate::{
     ClientError,
+    channel::{ChannelError, read_version},
     site::{self, grants},
     table::print_table,
 };
@@ -46,7 +52,15 @@ impl Sites {
     pub async fn scopes(&self, client: &Client) -> Result<Vec<Scope>, ClientError> {
         let Some(text) = self.sites.as_deref() else { return grants::scopes(client, &[], Some("")).await };
         if text.contains(['=', '!', '(']) {
-            return grants::scopes(client, &[], Some(text)).await;
+            let invalid = |reason| CliError::Usage(format!("--sites: {reason}"));
+            let selector = site::parse_selector(text).map_err(invalid)?;
+            // A name would be taken for the key of a label that must exist.
+            if LabelSelector::parse(&selector)
+                .is_ok_and(|it| it.requirements().iter().any(|it| it.operator == Operator::Exists))
+            {
+                return Err(invalid("expected either names or a selector".to_owned()).into());
+            }
+            return grants::scopes(client, &[], Some(&selector)).await;
         }
 
         let names = text.split(',').map(|name| cli_base::values::name(name.trim())).collect::<Result<Vec<_>, _>>();
@@ -88,7 +102,30 @@ impl SiteSecrets {
                 print_line(&format!("{name}: {outcome} for {scope}"));
             }
         }
+        if self.is_unused().await {
+            let Self { app, namespace, .. } = self;
+            print_hint(&format!(
+                "warning: no version of these sites has the app {app} in the namespace {namespace} yet"
+            ));
+            return Ok(());
+        }
         site::for_secrets(&self.client, &self.scopes, timeout).await
+    }
+
+    /// Whether the sites' versions are known not to read the app's secrets. The user may have no access to the registry.
+    async fn is_unused(&self) -> bool {
+        let Ok(mut sites) = site::list(&self.client).await else { return false };
+        sites.retain(|site| self.scopes.iter().any(|scope| scope.contains(site)));
+
+        let app = (self.namespace.clone(), self.app.clone());
+        for channel in BTreeSet::from_iter(sites.iter().flat_map(|site| &site.spec.channels)) {
+            match read_version(&self.client, channel).await.map(|version| artifact::unpack(&version.content)) {
+                Ok(Ok(objects)) if !references::apps(&objects).contains(&app) => {}
+                Err(ChannelError::Empty(_)) => {}
+                _ => return false,
+            }
+        }
+        !sites.is_empty()
     }
 
     /// With the scope of all sites, it lists those of every scope.

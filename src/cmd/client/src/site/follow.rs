@@ -90,13 +90,22 @@ impl Unfollow {
         let (sites, others): (Vec<_>, Vec<_>) =
             self.sites.read(&client).await?.into_iter().partition(|it| channel_of(it).is_some());
         if let Some(other) = others.first().filter(|_| sites.is_empty() || self.sites.selector.is_none()) {
-            let hint = "to prune a channel that it has followed before, name that as NAME:TAG";
+            let hint = if self.channel == name {
+                "to prune a channel that it has followed before, name that as NAME:TAG"
+            } else {
+                "it follows another tag of that name"
+            };
             return Err(
                 CliError::Usage(format!("{} does not follow {}; {hint}", other.name_any(), self.channel)).into()
             );
         }
         if self.prune {
             check_release(&client).await?;
+            if let Ok(channel) = self.channel.parse::<Channel>()
+                && let Ok(None) = registry(&client).repository(name).find(&channel.tag).await
+            {
+                print_hint(&format!("warning: the hub has no version of {channel}"));
+            }
         }
         if self.delete_data && !self.yes && !confirm(&format!("Delete the data of {name} at {} sites?", sites.len())) {
             return Err(CliError::Usage(
@@ -117,7 +126,9 @@ impl Unfollow {
         patch(&client, sites, unfollow, &format!("no longer follows {name}")).await?;
 
         if !self.prune {
-            print_hint("Its apps keep running. To remove them, add --prune");
+            print_hint(
+                "Its apps keep running. To remove them, repeat this with --prune, and with the channel as NAME:TAG",
+            );
         } else if !self.no_wait {
             wait::for_removal(&client, &id).await?;
         }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use apimachinery::selectors::LabelSelector;
 use cli_base::CliError;
 use fleet::{
     SITE_CRD_NAME, Site,
@@ -18,7 +17,7 @@ use rollout::objects::Objects;
 use super::check_release;
 use crate::{ClientError, events};
 
-/// Returns the scope of a selector, or else of each named site.
+/// Returns the scope of a [canonical](super::parse_selector) selector, or else of each named site.
 pub async fn scopes(client: &Client, names: &[String], selector: Option<&str>) -> Result<Vec<Scope>, ClientError> {
     check_release(client).await?;
     let api = Api::<Site>::all(client.clone());
@@ -30,10 +29,8 @@ pub async fn scopes(client: &Client, names: &[String], selector: Option<&str>) -
         return Err(CliError::Usage(message).into());
     }
 
-    if let Some(text) = selector {
-        let selector =
-            LabelSelector::parse(text).map_err(|error| CliError::Usage(format!("invalid selector: {error}")))?;
-        return Ok(vec![Scope::Selector(selector.to_string())]);
+    if let Some(selector) = selector {
+        return Ok(vec![Scope::Selector(selector.to_owned())]);
     }
     let mut scopes = Vec::new();
     for name in names {

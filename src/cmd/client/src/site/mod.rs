@@ -8,6 +8,7 @@ mod offer;
 mod replace;
 mod wait;
 
+use apimachinery::selectors::LabelSelector;
 use clap::{Args, Subcommand};
 use cli_base::{CliError, cluster::ClusterOptions, output::print_line, values};
 use component_base::{Entropy, OsEntropy};
@@ -64,8 +65,17 @@ pub struct Selection {
     #[arg(value_name = "SITE", value_parser = values::name)]
     names: Vec<String>,
     /// Select the sites by their labels, such as region=north
-    #[arg(short = 'l', long, value_name = "SELECTOR", conflicts_with = "names")]
+    #[arg(short = 'l', long, value_name = "SELECTOR", conflicts_with = "names", value_parser = parse_selector)]
     selector: Option<String>,
+}
+
+/// Returns the canonical form. An empty selector, as from a shell variable that is not set, would match every site.
+pub(crate) fn parse_selector(text: &str) -> Result<String, String> {
+    let selector = LabelSelector::parse(text).map_err(|error| error.to_string())?;
+    if selector.is_empty() {
+        return Err("the selector is empty".to_owned());
+    }
+    Ok(selector.to_string().replace("==", "="))
 }
 
 /// Arguments of `coracle site hold` and `resume`.

@@ -138,6 +138,13 @@ pub async fn withdraw(target: &Target) -> Result<(), ClientError> {
         }
         print_line(&format!("withdrew {} from {}", key.name, key.scope));
     }
+
+    let offers = grants::list(&client, Kind::Service, &target.scope.namespace()).await?;
+    for offer in offers.iter().filter(|offer| offer.key.name == target.service) {
+        if matches!(offer.key.scope, fleet::grants::Scope::Selector(_)) || target.sites.names.is_empty() {
+            print_hint(&format!("warning: {} is still offered to {}", target.service, offer.key.scope));
+        }
+    }
     Ok(())
 }
 

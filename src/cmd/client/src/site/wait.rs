@@ -52,10 +52,11 @@ pub async fn for_removal(client: &Client, id: &str) -> Result<(), ClientError> {
     until_settled(client, REMOVAL_TIMEOUT, stream::iter([()]), progress).await
 }
 
-/// Prints the reasons of the first sites that are unhealthy, or that have a remark although they are current.
+/// Prints the reasons of the first sites that are unhealthy, or that have a remark although they are done.
 pub fn print_messages(sites: &[Progress]) {
     let has_message = |site: &&Progress| {
-        site.last_state.is_unhealthy() || (site.state == SiteState::Current && !site.message.is_empty())
+        site.last_state.is_unhealthy()
+            || (matches!(site.state, SiteState::Current | SiteState::Empty) && !site.message.is_empty())
     };
     for site in sites.iter().filter(has_message).take(MESSAGES_MAX) {
         print_hint(&printable(&format!("{}: {}", site.name, site.message)));
@@ -101,7 +102,10 @@ async fn until_settled<T>(
             }
         }
     };
-    let sites = timeout(limit, settle).await.map_err(|_| CliError::Timeout(limit))?;
+    let sites = timeout(limit, settle).await.map_err(|_| {
+        let seconds = limit.as_secs();
+        CliError::Usage(format!("the hub has stored the change, but not all sites have applied it within {seconds} s; see `kubectl get sites`"))
+    })?;
 
     print_messages(&sites);
     print_hint(&if sites.is_empty() {

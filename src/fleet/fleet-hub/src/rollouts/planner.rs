@@ -85,7 +85,13 @@ impl Planner {
         let obstacle = window.as_ref().and_then(|window| window.obstacle(now));
         let mut soak = None;
         match self.status.phase {
-            Phase::Halted | Phase::Superseded => {}
+            // Further sites of the wave may fail after the halt.
+            Phase::Halted => {
+                if let Some(message) = self.describe_failures(&self.reached(sites)) {
+                    self.status.message = message;
+                }
+            }
+            Phase::Superseded => {}
             // These sites were offline in the last wave.
             Phase::Complete if obstacle.is_none() && !self.status.groups.is_empty() => {
                 self.unpin(&BTreeSet::from_iter(sites.iter().filter(|it| it.status.connected).map(|it| name(it))));
@@ -242,17 +248,10 @@ impl Planner {
     fn judge_wave(&mut self, sites: &[Arc<Site>]) -> bool {
         let reached = self.reached(sites);
         let counted = Vec::from_iter(reached.iter().filter(|site| !self.status.excused.contains(&site.name)));
-        let failed = Vec::from_iter(counted.iter().filter(|site| site.last_state.is_unhealthy()));
         let offline = counted.iter().filter(|site| !site.connected && !site.last_state.is_unhealthy()).count();
         let is_staged = self.status.baseline != self.status.version;
 
-        let allowed = self.status.plan.max_failed.map_or(0, |amount| amount.of(reached.len()));
-        let failure = failed.iter().min_by_key(|site| &site.name).filter(|_| failed.len() > allowed).map(|first| {
-            let Progress { name, message, .. } = first;
-            format!("{} of {} sites have failed; {name}: {message:.REASON_CHARS_MAX$}", failed.len(), reached.len())
-        });
-
-        let (phase, message) = match failure {
+        let (phase, message) = match self.describe_failures(&reached) {
             Some(message) => (if is_staged { Phase::Halted } else { Phase::Failed }, message),
             None if counted.iter().any(|site| site.state.is_busy()) => {
                 (Phase::Progressing, "its sites are applying the version".to_owned())
@@ -272,6 +271,17 @@ impl Planner {
         };
         self.set_phase(phase, message);
         false
+    }
+
+    /// Returns `None` unless more of the `reached` sites have failed than the plan allows.
+    fn describe_failures(&self, reached: &[Progress]) -> Option<String> {
+        let has_failed = |site: &&Progress| site.last_state.is_unhealthy() && !self.status.excused.contains(&site.name);
+        let failed = Vec::from_iter(reached.iter().filter(has_failed));
+        let allowed = self.status.plan.max_failed.map_or(0, |amount| amount.of(reached.len()));
+
+        let Progress { name, message, .. } =
+            failed.iter().min_by_key(|site| &site.name).filter(|_| failed.len() > allowed)?;
+        Some(format!("{} of {} sites have failed; {name}: {message:.REASON_CHARS_MAX$}", failed.len(), reached.len()))
     }
 
     fn complete(&mut self, sites: &[Arc<Site>]) {

@@ -105,7 +105,7 @@ impl<'a> Follower<'a> {
             Action::Apply { version, previous } => self.apply(version, previous).boxed().await,
             Action::Remove { digest, removal } => {
                 match self.remove(digest.as_deref(), removal.delete_data).boxed().await {
-                    Ok(()) => Event::Removed { digest, id: removal.id },
+                    Ok(note) => Event::Removed { digest, id: removal.id, note },
                     Err(error) => Event::RemovalFailed(error_chain(&*error)),
                 }
             }
@@ -160,7 +160,7 @@ impl<'a> Follower<'a> {
         report.channels.iter().find(|it| it.channel.name == self.name).map(|it| it.problem.clone()).unwrap_or_default()
     }
 
-    async fn remove(&self, digest: Option<&str>, deletes_data: bool) -> Result<(), BoxError> {
+    async fn remove(&self, digest: Option<&str>, deletes_data: bool) -> Result<String, BoxError> {
         let objects = match OptionFuture::from(digest.map(|digest| self.read_local(digest))).await {
             Some(Err(error)) if deletes_data => return Err(error),
             read => read.and_then(Result::ok).map(|(_, objects)| objects).unwrap_or_default(),

@@ -14,6 +14,8 @@ use crate::pod::restart_rounds;
 pub(super) const BROKERS_CONNECTED: &str = "coracle.dev/BrokersConnected";
 /// Present while a large share of a Wasm container's requests fail.
 pub(super) const REQUESTS_FAILING: &str = "coracle.dev/RequestsFailing";
+const SANDBOX_READY: &str = "PodReadyToStartContainers";
+const NANOSECONDS_PER_SECOND: i64 = 1_000_000_000;
 
 /// The inputs from which the conditions are computed.
 pub(super) struct ConditionInputs<'a> {
@@ -62,6 +64,12 @@ fn with_transition_time(inputs: &ConditionInputs<'_>, mut condition: PodConditio
         _ => None,
     }
     .or(Some(Time(inputs.status_inputs.now)));
+
+    // A restart of the host replaces the sandbox without a status in between.
+    if let Some(sandbox) = inputs.status_inputs.observed.sandbox().filter(|_| condition.type_ == SANDBOX_READY) {
+        let created = jiff::Timestamp::from_second(sandbox.created_at / NANOSECONDS_PER_SECOND).ok().map(Time);
+        condition.last_transition_time = condition.last_transition_time.max(created);
+    }
     condition.observed_generation = condition.observed_generation.or(inputs.pod.metadata.generation);
     condition
 }
@@ -70,7 +78,7 @@ fn network_ready(inputs: &ConditionInputs<'_>) -> PodCondition {
     let up = |sandbox: &crate::pod::observed_pod::ObservedSandbox| {
         sandbox.ready && (inputs.pod.is_host_network() || !sandbox.ips.is_empty())
     };
-    condition("PodReadyToStartContainers", inputs.status_inputs.observed.sandbox().is_some_and(up))
+    condition(SANDBOX_READY, inputs.status_inputs.observed.sandbox().is_some_and(up))
 }
 
 fn all_containers_restarting(inputs: &ConditionInputs<'_>) -> PodCondition {

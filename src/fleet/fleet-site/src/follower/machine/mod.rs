@@ -104,6 +104,7 @@ pub enum Event {
     Removed {
         digest: Option<String>,
         id: String,
+        note: String,
     },
     RemovalFailed(String),
     Retained(Version),
@@ -131,11 +132,13 @@ pub struct Machine {
     errors: u32,
     /// Whether the delay after the last failed attempt has passed.
     is_attempt_due: bool,
+    /// Names the data that the last removal has kept.
+    removal_note: String,
 }
 
 impl Machine {
     pub fn new(record: Record) -> Self {
-        Self { record, target: None, errors: 0, is_attempt_due: false }
+        Self { record, target: None, errors: 0, is_attempt_due: false, removal_note: String::new() }
     }
 
     pub fn record(&self) -> &Record {
@@ -199,7 +202,8 @@ impl Machine {
                 failure.message = format!("{}; then failed to restore the previous version: {cause}", failure.message);
                 Some(self.store_failure(failure))
             }
-            Event::Removed { digest, id } => {
+            Event::Removed { digest, id, note } => {
+                self.removal_note = note;
                 let removals = self.record.removals.iter().cloned().chain([id]).collect();
                 Some(Action::Store(Record { removals, removed: digest, ..Record::default() }).into())
             }
@@ -234,10 +238,12 @@ impl Machine {
         if let Some(applied) = self.record.applied.as_ref().filter(|applied| target.is_met_by(applied)) {
             // A new node needs the images for its architecture, even during a hold.
             let has_images = target.architectures.iter().all(|it| applied.architectures.contains(it));
-            return if has_images {
-                wait(Some(digest), ChannelState::Current, &applied.note)
-            } else {
-                self.download(target, digest)
+            return match target.hold {
+                _ if !has_images => self.download(target, digest),
+                Some(reason) if !target.has_inputs(applied.inputs.as_ref()) => {
+                    wait(Some(digest), ChannelState::Held, reason)
+                }
+                _ => wait(Some(digest), ChannelState::Current, &applied.note),
             };
         }
         if let Some(reason) = target.hold {
@@ -261,7 +267,7 @@ impl Machine {
     fn remove(&self, removal: &Removal, hold: Option<&str>) -> Step {
         let Record { applied, failure, removed, removals, .. } = &self.record;
         if removals.contains(&removal.id) {
-            return Action::Wait(None).reporting(Status::new(None, ChannelState::Empty, "removed"));
+            return Action::Wait(None).reporting(Status::new(None, ChannelState::Empty, &self.removal_note));
         }
         if let Some(reason) = hold {
             return Action::Wait(None).reporting(Status::new(None, ChannelState::Held, reason));

@@ -149,7 +149,7 @@ impl Model {
             Action::Remove { .. } if fails => Event::RemovalFailed("forbidden".to_owned()),
             Action::Remove { digest, removal } => {
                 self.objects = Objects::None;
-                Event::Removed { digest, id: removal.id }
+                Event::Removed { digest, id: removal.id, note: String::new() }
             }
             Action::Retain(version) => {
                 self.retained.push(version.digest.clone());
