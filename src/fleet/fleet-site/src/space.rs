@@ -52,7 +52,11 @@ pub async fn free(
     let registry = oci::Client::new(api_client::service(&site.client));
     let mut kept = BTreeSet::new();
     for reference in used.iter().filter_map(|name| name.parse::<Reference>().ok()) {
-        kept.extend(registry.repository(&reference.cluster_repository()).resolve(reference.digest_or_tag()).await?);
+        match registry.repository(&reference.cluster_repository()).resolve(reference.digest_or_tag()).await {
+            // It is from another registry, or has not been downloaded yet.
+            Err(oci::Error::NotFound { .. }) => {}
+            digest => kept.extend(digest?),
+        }
     }
 
     let mut has_freed = false;

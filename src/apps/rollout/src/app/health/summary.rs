@@ -15,6 +15,8 @@ use crate::{app::warnings::last_seen, brokers, deploy::MIN_READY_SECONDS, pods, 
 pub const KINDS: [&str; 6] = ["CronJob", "DaemonSet", "Deployment", "Job", "ReplicaSet", "StatefulSet"];
 /// A Pod is ready again right after its restart, so a crash counts for this long.
 const CRASH_LIFETIME: SignedDuration = SignedDuration::from_mins(5);
+/// Those of a container that a stopping host has sent SIGTERM or SIGKILL. If such exits repeat, the Pod backs off, which counts.
+const STOPPED_EXIT_CODES: [i32; 3] = [0, 137, 143];
 const REQUESTS_FAILING: &str = "coracle.dev/RequestsFailing";
 
 /// The parts of a workload or a Pod on which health depends.
@@ -204,9 +206,11 @@ fn crash(pod: &Pod) -> Option<Crash> {
         let finished = exit.finished_at.as_ref()?.0;
         let has_served = finished.duration_since(started.0).as_secs() >= MIN_READY_SECONDS.into();
         let is_known = !matches!(exit.reason.as_deref(), Some("Unknown" | "ContainerStatusUnknown"));
+        let was_stopped = STOPPED_EXIT_CODES.contains(&exit.exit_code) && exit.reason.as_deref() != Some("OOMKilled");
         let crash =
             Crash { description: pods::describe_exit(exit), counts_until: finished.checked_add(CRASH_LIFETIME).ok()? };
-        (has_served && is_known && sandbox_created.is_none_or(|created| created.0 < finished)).then_some(crash)
+        (has_served && is_known && !was_stopped && sandbox_created.is_none_or(|created| created.0 < finished))
+            .then_some(crash)
     });
     crashes.max_by_key(|crash| crash.counts_until)
 }
