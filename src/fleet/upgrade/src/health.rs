@@ -74,13 +74,13 @@ async fn wait_for_node(
         },
     );
 
-    let mut ready_nodes = BTreeMap::new();
+    let mut ready_nodes = None::<BTreeMap<_, _>>;
     let mut unready_pods = None;
     let mut passes_at = None;
     loop {
         tokio::select! {
             Some(delta) = nodes.next() => {
-                delta.apply_to(&mut ready_nodes);
+                delta.apply_to(ready_nodes.get_or_insert_default());
             }
             Some(delta) = pods.next() => {
                 delta.apply_to(unready_pods.get_or_insert_default());
@@ -88,7 +88,7 @@ async fn wait_for_node(
             Some(()) = OptionFuture::from(passes_at.map(sleep_until)) => return,
         }
 
-        let Some(unready_pods) = &unready_pods else { continue };
+        let (Some(ready_nodes), Some(unready_pods)) = (&ready_nodes, &unready_pods) else { continue };
         let problem = match unready_pods.keys().next() {
             _ if ready_nodes.is_empty() => Some("its Node is not Ready".to_owned()),
             pod => pod.map(|pod| format!("Pod {pod} is no longer Ready")),

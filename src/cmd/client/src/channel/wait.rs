@@ -24,7 +24,7 @@ use crate::{ClientError, push::registry};
 /// The time that a site gets for its download, besides that for its release command and its workloads. It covers the default soak.
 const DOWNLOAD_ALLOWANCE: Duration = Duration::from_secs(600);
 
-/// Returns once the rollout has halted, waits for its window, or has settled at every site of its last wave. A halt counts only
+/// Returns once the rollout has halted, waits for its window, or has settled at every site of its last wave. The first two count only
 /// once the hub has seen the `request`, which may resume it.
 pub async fn until_settled(
     client: &Client,
@@ -77,7 +77,12 @@ pub async fn until_settled(
                 progress.suspend(|| print_hint(&line));
             }
         }
-        request.take_if(|id| spread.rollout.as_ref().is_some_and(|it| it.request == *id || it.phase != Phase::Halted));
+        request.take_if(|id| {
+            spread
+                .rollout
+                .as_ref()
+                .is_some_and(|it| it.request == *id || !matches!(it.phase, Phase::Halted | Phase::Waiting))
+        });
         if ((spread.rollout.is_some() && request.is_none()) || !has_rollout) && is_settled(&spread) {
             return Ok(spread);
         }
