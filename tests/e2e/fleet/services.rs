@@ -46,7 +46,7 @@ fn app_reaches_only_the_offered_service_which_learns_the_site() {
     wait_for_response(&site, HEADERS_PATH, 200);
 
     hub.coracle(0, &["site", "offer", "collector", "--all"]);
-    assert!(hub.coracle(0, &["site", "withdraw", "collector", "berlin"]).1.contains("still offered to all sites"));
+    assert!(hub.coracle(1, &["site", "withdraw", "collector", "berlin"]).1.contains("still offered to all sites"));
     hub.coracle(0, &["site", "withdraw", "collector", "--all"]);
     wait_for_response(&site, HEADERS_PATH, 403);
 }

@@ -131,21 +131,29 @@ impl Offer {
 
 pub async fn withdraw(target: &Target) -> Result<(), ClientError> {
     let client = target.scope.cluster.client()?;
-    for key in target.keys(&client).await? {
-        if grants::edit(&client, &key, |data| data.clear()).await?.is_empty() {
+    let keys = target.keys(&client).await?;
+    for key in &keys {
+        if grants::edit(&client, key, |data| data.clear()).await?.is_empty() {
             let message = format!("{} has no offer to {}; see `coracle site offers`", key.name, key.scope);
             return Err(CliError::Usage(message).into());
         }
         print_line(&format!("withdrew {} from {}", key.name, key.scope));
     }
 
+    // Success must mean that the sites have lost their access.
+    let mut sites = super::list(&client).await?;
+    sites.retain(|site| keys.iter().any(|key| key.scope.contains(site)));
     let offers = grants::list(&client, Kind::Service, &target.scope.namespace()).await?;
-    for offer in offers.iter().filter(|offer| offer.key.name == target.service) {
-        if matches!(offer.key.scope, fleet::grants::Scope::Selector(_)) || target.sites.names.is_empty() {
-            print_hint(&format!("warning: {} is still offered to {}", target.service, offer.key.scope));
+    match offers
+        .iter()
+        .find(|offer| offer.key.name == target.service && sites.iter().any(|site| offer.applies_to(site)))
+    {
+        Some(offer) => {
+            let message = format!("{} is still offered to {}; withdraw that too", target.service, offer.key.scope);
+            Err(CliError::Usage(message).into())
         }
+        None => Ok(()),
     }
-    Ok(())
 }
 
 pub async fn list(scope: &Scope) -> Result<(), ClientError> {
