@@ -126,7 +126,7 @@ impl Template {
             let Ok(Payload::CodeSectionEntry(body)) = payload else { return None };
             let mut operators = body.get_operators_reader().ok()?.into_iter_with_offsets().map_while(Result::ok);
             let (_, offset) = operators.find(|(operator, _)| matches!(operator, Operator::I32Const { value: 404 }))?;
-            Some(offset + 1)
+            Some(offset as usize + 1)
         })?;
         Some(Self { bytes, greeting, status })
     }

@@ -26,7 +26,7 @@ is_wasmtime() {
 # At least the major version that Coracle embeds. Neither Debian nor conda-forge has it, so it is compiled unless it is
 # installed.
 wasmtime_cli() {
-    local major=48
+    local major=52
     is_wasmtime .tools/bin/wasmtime $major && return
     if is_wasmtime wasmtime $major; then
         ln -sf "$(command -v wasmtime)" .tools/bin/wasmtime

@@ -54,7 +54,7 @@ pub(crate) fn replace_sections(
 }
 
 /// Replaces names in a section. Each is given by the offset of its length prefix, in ascending order.
-pub(crate) fn replace_names(section: &[u8], names: Vec<(usize, String)>) -> Result<Option<Vec<u8>>> {
+pub(crate) fn replace_names(section: &[u8], names: Vec<(u64, String)>) -> Result<Option<Vec<u8>>> {
     if names.is_empty() {
         return Ok(None);
     }
@@ -62,7 +62,7 @@ pub(crate) fn replace_names(section: &[u8], names: Vec<(usize, String)>) -> Resu
     let mut reader = BinaryReader::new(section, 0);
     let mut output = Vec::new();
     for (offset, name) in names {
-        output.extend(reader.read_bytes(offset.saturating_sub(reader.current_position()))?);
+        output.extend(reader.read_bytes((offset as usize).saturating_sub(reader.current_position()))?);
         reader.skip_string()?;
         name.encode(&mut output);
     }
@@ -79,7 +79,7 @@ pub fn rename_externs(component: &[u8], rename: impl Fn(Extern, &str) -> Option<
         let reader = BinaryReader::new(section, 0);
         let mut names = Vec::new();
         // A tag byte precedes each name.
-        let mut visit = |side, offset: usize, name| names.extend(rename(side, name).map(|name| (offset + 1, name)));
+        let mut visit = |side, offset: u64, name| names.extend(rename(side, name).map(|name| (offset + 1, name)));
 
         if id == u8::from(ComponentSectionId::Import) {
             for import in ComponentImportSectionReader::new(reader)?.into_iter_with_offsets() {

@@ -61,7 +61,7 @@ fn surrounding_calls(body: &FunctionBody<'_>, is_nullary: impl Fn(u32) -> bool) 
     while !operators.eof() {
         if let (Operator::Call { function_index }, start) = operators.read_with_offset()? {
             calls.truncate(1);
-            calls.extend(is_nullary(function_index).then(|| start..operators.original_position()));
+            calls.extend(is_nullary(function_index).then(|| start as usize..operators.original_position() as usize));
         }
         if calls.is_empty() {
             break;

@@ -55,7 +55,7 @@ pub(crate) fn upgrade(module: &[u8], exports: &[&str]) -> Result<Vec<u8>, Error>
         resolve.push_str("spin1.wit", WIT)?;
         let package = resolve.push_str("module.wit", &world)?;
         let world = resolve.select_world(&[package], None)?;
-        wit_component::embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8)
+        wit_component::embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8, false)
     };
     embed().map_err(|error| Error::Componentize(format!("{error:#}")))?;
     Ok(module)
@@ -76,7 +76,7 @@ fn rename(id: u8, section: &[u8]) -> wasmparser::Result<Option<Vec<u8>>> {
             names.extend(current_import(import.module).map(|name| (offset, name.to_owned())));
 
             if import.module == OLD_OUTBOUND_HTTP && import.name == "request" {
-                let mut entry = BinaryReader::new(&section[offset..], offset);
+                let mut entry = BinaryReader::new(&section[offset as usize..], offset);
                 entry.skip_string()?;
                 names.push((entry.original_position(), "send-request".to_owned()));
             }

@@ -146,15 +146,18 @@ async fn service_variables_are_not_copied_on_the_host() {
 }
 
 #[tokio::test]
-async fn short_wasi_p3_response_needs_no_task() {
-    let fixture = Fixture::new("hello-axum", REQUESTS, ServiceEnv::default());
-    let metrics = tokio::runtime::Handle::current().metrics();
-    fixture.request().await;
-    let tasks = metrics.num_alive_tasks();
+async fn short_response_needs_no_task() {
+    let service_env = ServiceEnv::new([Arc::from("GREETING=shared")].into_iter().collect());
+    for (guest, body) in [("hello-http", "shared\n"), ("hello-axum", "Hello from Rust, world\n")] {
+        let fixture = Fixture::new(guest, REQUESTS, service_env.clone());
+        let metrics = tokio::runtime::Handle::current().metrics();
+        fixture.request().await;
+        let tasks = metrics.num_alive_tasks();
 
-    // No other task runs during a single poll.
-    let response = tokio::task::unconstrained(fixture.request()).now_or_never();
+        // No other task runs during a single poll.
+        let response = tokio::task::unconstrained(fixture.request()).now_or_never();
 
-    assert_eq!(response.expect("a response in the first poll").0, "Hello from Rust, world\n");
-    assert_eq!(metrics.num_alive_tasks(), tasks);
+        assert_eq!(response.expect("a response in the first poll").0, body);
+        assert_eq!(metrics.num_alive_tasks(), tasks, "{guest}");
+    }
 }

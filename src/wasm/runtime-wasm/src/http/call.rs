@@ -146,7 +146,9 @@ async fn respond_p3(response: Response, responder: Responder) {
 
 /// Makes every unfinished WASI 0.2 body end in an error. Merely dropping one would make a truncated body look complete.
 pub(super) fn abort_outgoing_bodies(state: &mut InstanceState) {
-    for body in state.table.iter_mut().filter_map(|entry| entry.downcast_mut::<HostOutgoingBody>()) {
+    for body in
+        state.table.iter_mut().filter_map(|(_, entry)| entry.into_entry_mut().downcast_mut::<HostOutgoingBody>())
+    {
         let (placeholder, _) = HostOutgoingBody::new(StreamContext::Response, None, 1, 1);
         std::mem::replace(body, placeholder).abort();
     }

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Each poll can be a whole time slice, during which the thread handles no I/O.
-const POLLS_BEFORE_SPAWN_MAX: usize = 2;
+const POLLS_BEFORE_SPAWN_MAX: usize = 3;
 
 /// Serves `job`, starting in the current task.
 ///
@@ -45,12 +45,13 @@ pub(super) fn start(handler: Arc<Handler>, assignment: Assignment, leases: Lease
 
     let p3_responder = handler.code.is_http_p3().then(|| job.responder.clone());
     let mut work = Box::pin(run(handler, assignment, leases, job));
-    for _ in 0..POLLS_BEFORE_SPAWN_MAX {
+    for poll in 0..POLLS_BEFORE_SPAWN_MAX {
         if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             return;
         }
-        // A WASI 0.3 guest yields between its response and the task that writes the body.
-        if !p3_responder.as_ref().is_some_and(Responder::has_responded) {
+        // wasmtime yields before it enters the guest. A WASI 0.3 guest yields again between its response and the task that
+        // writes the body.
+        if poll > 0 && !p3_responder.as_ref().is_some_and(Responder::has_responded) {
             break;
         }
     }

@@ -50,7 +50,7 @@ impl HostResources {
         let mut entries = 0;
         let mut files = 0;
         let mut bytes = 0;
-        for entry in table.iter_mut() {
+        for entry in table.iter_mut().map(|(_, entry)| entry.into_entry_mut()) {
             entries += 1;
             files += usize::from(entry.is::<Descriptor>());
             bytes += HANDLE_BYTES + heap_bytes(entry);

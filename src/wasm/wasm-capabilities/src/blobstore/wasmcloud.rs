@@ -254,8 +254,8 @@ impl<T> StreamConsumer<T> for ChunkSender {
         }
 
         let mut source = source.as_direct(store);
-        let length = source.remaining().len().min(CHUNK_BYTES);
-        let is_sent = self.0.send_item(source.remaining()[..length].to_vec()).is_ok();
+        let length = source.remaining()?.len().min(CHUNK_BYTES);
+        let is_sent = self.0.send_item(source.remaining()?[..length].to_vec()).is_ok();
         source.mark_read(length);
         Poll::Ready(Ok(if is_sent { StreamResult::Completed } else { StreamResult::Dropped }))
     }

@@ -67,7 +67,7 @@ impl<D, R: Send + Sync + Unpin + 'static> StreamProducer<D> for RowStream<R> {
         }
 
         // A read of zero rows only waits until one is available. A reader in the host, such as an HTTP body, states no capacity.
-        let capacity = destination.remaining(store).unwrap_or(usize::MAX);
+        let capacity = destination.remaining(store)?.unwrap_or(usize::MAX);
         destination.set_buffer(self.rows.by_ref().take(capacity).collect::<Vec<_>>().into());
         Poll::Ready(Ok(StreamResult::Completed))
     }
@@ -98,7 +98,7 @@ mod tests {
             _finish: bool,
         ) -> Poll<wasmtime::Result<StreamResult>> {
             let mut source = source.as_direct(store);
-            let size = source.remaining().len();
+            let size = source.remaining()?.len();
             source.mark_read(size);
             self.0.send(size)?;
             Poll::Ready(Ok(StreamResult::Completed))

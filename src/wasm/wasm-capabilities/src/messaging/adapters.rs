@@ -126,9 +126,9 @@ impl<T> StreamConsumer<T> for BodyCollector {
         _finish: bool,
     ) -> Poll<wasmtime::Result<StreamResult>> {
         let mut source = source.as_direct(store);
-        let length = source.remaining().len().min(MESSAGE_BYTES_MAX + 1 - self.bytes.len());
+        let length = source.remaining()?.len().min(MESSAGE_BYTES_MAX + 1 - self.bytes.len());
         self.charge.grow(length)?;
-        self.bytes.extend(&source.remaining()[..length]);
+        self.bytes.extend(&source.remaining()?[..length]);
         source.mark_read(length);
 
         Poll::Ready(Ok(if self.bytes.len() > MESSAGE_BYTES_MAX {

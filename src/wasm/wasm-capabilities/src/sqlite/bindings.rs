@@ -57,8 +57,8 @@ struct IndexedConnection(Connection);
 
 /// Returns whether an instance has an open SQLite transaction, or one of its container's last connections. It must then
 /// be dropped instead of staying idle.
-pub fn blocks_other_instances(table: &mut ResourceTable) -> bool {
-    table.iter_mut().any(|entry| {
+pub fn blocks_other_instances(table: &ResourceTable) -> bool {
+    table.iter().map(|(_, entry)| entry.entry()).any(|entry| {
         let indexed = || entry.downcast_ref::<IndexedConnection>().map(|indexed| &indexed.0);
         entry.downcast_ref::<Connection>().or_else(indexed).is_some_and(Connection::blocks_others)
     })

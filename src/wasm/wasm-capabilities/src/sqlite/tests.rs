@@ -325,12 +325,12 @@ async fn instance_cannot_idle_with_a_transaction_or_one_of_the_last_connections(
 
     for (sql, blocks) in [("CREATE TABLE t (x)", false), ("BEGIN", true), ("COMMIT", false)] {
         run(&connection, sql).await;
-        assert_eq!(blocks_other_instances(&mut table), blocks, "{sql}");
+        assert_eq!(blocks_other_instances(&table), blocks, "{sql}");
     }
 
     let _others =
         try_join_all((1..MAX_CONNECTIONS).map(|_| Connection::open(sqlite.clone(), "default".to_owned()))).await;
-    assert!(blocks_other_instances(&mut table));
+    assert!(blocks_other_instances(&table));
 }
 
 #[tokio::test(start_paused = true)]

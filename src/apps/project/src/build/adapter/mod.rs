@@ -120,7 +120,7 @@ fn embed_world(module: &Path, wit: &Path, output: &Path) -> Result<PathBuf, Erro
         let mut resolve = Resolve::default();
         let (package, _) = resolve.push_dir(wit)?;
         let world = resolve.select_world(&[package], Some("app"))?;
-        wit_component::embed_component_metadata(&mut binary, &resolve, world, StringEncoding::UTF8)
+        wit_component::embed_component_metadata(&mut binary, &resolve, world, StringEncoding::UTF8, false)
     };
     embed().map_err(|error| BuildError::Settings(format!("{}: {error:#}", wit.display())))?;
 

@@ -31,7 +31,7 @@ use wasmparser::{
     ComponentTypeRef as ParsedTypeRef, Instance, InstanceSectionReader, Parser, Payload,
 };
 
-use self::module::{CoreModule, SNAPSHOT_IMPORT, SharedModule};
+use self::module::{CoreModule, SNAPSHOT_IMPORT, SharedModule, slice};
 use super::code_file::Split;
 
 /// A smaller module compiles in less than 0.3 s.
@@ -114,7 +114,7 @@ impl<'a> Outline<'a> {
                 Payload::ModuleSection { .. } if depth > 1 => return None,
                 _ if depth > 1 => {}
                 Payload::ModuleSection { unchecked_range, .. } => {
-                    outline.modules.push(CoreModule::read(component.get(unchecked_range.clone())?)?);
+                    outline.modules.push(CoreModule::read(slice(component, unchecked_range)?)?);
                     outline.sections.push(payload);
                 }
                 Payload::InstanceSection(instances) => {
@@ -168,7 +168,7 @@ impl<'a> Outline<'a> {
                 }
                 _ => {
                     let (id, range) = payload.as_section()?;
-                    component.section(&RawSection { id, data: original.get(range)? });
+                    component.section(&RawSection { id, data: slice(original, &range)? });
                 }
             }
         }

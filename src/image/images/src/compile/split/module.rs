@@ -1,5 +1,7 @@
 //! Core modules: their types as a component imports them, and the separation of code from a memory snapshot.
 
+use std::ops::Range;
+
 use oci::Digest;
 use wasm_encoder::{
     EntityType, ExportKind, ExportSection, ImportSection, MemorySection, Module, ModuleType, RawSection, SectionId,
@@ -23,12 +25,17 @@ pub(super) struct CoreModule<'a> {
     data_segments: u32,
 }
 
+/// Returns the bytes at a range that the parser has reported.
+pub(super) fn slice<'a>(bytes: &'a [u8], range: &Range<u64>) -> Option<&'a [u8]> {
+    bytes.get(usize::try_from(range.start).ok()?..usize::try_from(range.end).ok()?)
+}
+
 impl<'a> CoreModule<'a> {
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
         let mut module = Self { bytes, code_bytes: 0, memories: Vec::new(), data_segments: 0 };
         for payload in Parser::new(0).parse_all(bytes) {
             match payload.ok()? {
-                Payload::CodeSectionStart { range, .. } => module.code_bytes = range.len(),
+                Payload::CodeSectionStart { size, .. } => module.code_bytes = size as usize,
                 Payload::MemorySection(memories) => {
                     module.memories = memories.into_iter().collect::<Result<_, _>>().ok()?
                 }
@@ -58,7 +65,7 @@ impl<'a> CoreModule<'a> {
         for payload in Parser::new(0).parse_all(self.bytes) {
             let payload = payload.ok()?;
             let Some((id, range)) = payload.as_section() else { continue };
-            let raw = RawSection { id, data: self.bytes.get(range)? };
+            let raw = RawSection { id, data: slice(self.bytes, &range)? };
 
             // As the last import, the memory keeps its index.
             if id > SectionId::Import.into()

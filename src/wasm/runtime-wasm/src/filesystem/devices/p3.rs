@@ -82,8 +82,8 @@ impl StreamProducer<InstanceState> for DeviceProducer {
         finish: bool,
     ) -> Poll<wasmtime::Result<StreamResult>> {
         let this = self.get_mut();
+        let capacity = destination.remaining(&mut store)?.unwrap_or(TRANSFER_BYTES_MAX);
         let read = this.read.get_or_insert_with(|| {
-            let capacity = destination.remaining(&mut store).unwrap_or(TRANSFER_BYTES_MAX);
             let device = this.device.clone();
             Box::pin(async move {
                 if capacity > 0 {
@@ -128,8 +128,8 @@ impl StreamConsumer<InstanceState> for DeviceConsumer {
     ) -> Poll<wasmtime::Result<StreamResult>> {
         let this = self.get_mut();
         let mut source = source.as_direct(store);
+        let remaining = source.remaining()?;
         let write = this.write.get_or_insert_with(|| {
-            let remaining = source.remaining();
             let bytes = Bytes::copy_from_slice(&remaining[..remaining.len().min(TRANSFER_BYTES_MAX)]);
             let device = this.device.clone();
             Box::pin(async move {

@@ -104,7 +104,7 @@ impl OpenFiles {
 
 /// Returns the entries of the resource table that no [`OpenFile`] refers to.
 fn unknown_files(wasi: &mut WasiP1Ctx, appends: bool) -> impl Iterator<Item = OpenFile> {
-    let descriptors = wasi.ctx().table.iter_mut().filter_map(|entry| entry.downcast_ref::<Descriptor>());
+    let descriptors = wasi.ctx().table.iter().filter_map(|(_, entry)| entry.entry().downcast_ref::<Descriptor>());
     descriptors.filter(|descriptor| Arc::weak_count(host_file(descriptor)) == 0).map(move |descriptor| OpenFile {
         file: Arc::downgrade(host_file(descriptor)),
         is_writable: is_writable(descriptor),
@@ -395,7 +395,8 @@ fn is_nonblocking(fdflags: i32) -> bool {
 
 /// Replaces the table's entry for `file`. Returns the arguments that undo that.
 fn swap(wasi: &mut WasiP1Ctx, file: &Arc<File>, replacement: Descriptor) -> Option<(Arc<File>, Descriptor)> {
-    let mut descriptors = wasi.ctx().table.iter_mut().filter_map(|entry| entry.downcast_mut::<Descriptor>());
+    let mut descriptors =
+        wasi.ctx().table.iter_mut().filter_map(|(_, entry)| entry.into_entry_mut().downcast_mut::<Descriptor>());
     let entry = descriptors.find(|descriptor| Arc::ptr_eq(host_file(descriptor), file))?;
     Some((host_file(&replacement).clone(), std::mem::replace(entry, replacement)))
 }

@@ -276,8 +276,8 @@ impl StreamConsumer<InstanceState> for FileConsumer {
     ) -> Poll<wasmtime::Result<StreamResult>> {
         let this = self.get_mut();
         let mut source = source.as_direct(store);
+        let remaining = source.remaining()?;
         let (task, length) = this.write.get_or_insert_with(|| {
-            let remaining = source.remaining();
             let bytes = remaining[..remaining.len().min(WRITE_BYTES_MAX)].to_vec();
             let length = bytes.len();
             let target = this.target.clone();

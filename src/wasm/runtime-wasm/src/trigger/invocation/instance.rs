@@ -84,7 +84,7 @@ impl Assignment {
         if self.instance.remaining > 0
             && callee.reuse().is_some()
             && state.charge_host_resources().is_ok()
-            && !blocks_other_instances(&mut state.table)
+            && !blocks_other_instances(&state.table)
             && let Some(checkout) = self.checkout
         {
             checkout.release(self.instance, bytes);

@@ -73,7 +73,7 @@ impl HostResolveAddressStream for InstanceState {
         subscribe(&mut self.table, Resource::<Lookup>::new_borrow(stream.rep()))
     }
 
-    fn drop(&mut self, stream: Resource<ResolveAddressStream>) -> wasmtime::Result<()> {
+    async fn drop(&mut self, stream: Resource<ResolveAddressStream>) -> wasmtime::Result<()> {
         self.table.delete(Resource::<Lookup>::new_own(stream.rep()))?;
         Ok(())
     }
