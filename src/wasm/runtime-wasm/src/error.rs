@@ -126,8 +126,8 @@ pub enum SpinComponentError {
 /// The reason why a program cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The compiled code is unreadable or corrupt.
-    #[error("failed to load {path}: {cause:#}")]
+    /// The compiled code is unreadable or corrupt, or exceeds a limit of the instance pool.
+    #[error("failed to load {path}: {}", .cause.root_cause())]
     Code {
         /// The file with the compiled code.
         path: PathBuf,

@@ -82,3 +82,42 @@ async fn busy_loops_are_throttled_and_do_not_delay_requests() {
     let stats = node.cri.runtime.clone().pod_sandbox_stats(request).await.expect("stats").into_inner().stats;
     assert_eq!(stats.and_then(|stats| stats.linux).map(|linux| linux.containers.len()), Some(3));
 }
+
+/// Runs a command whose module has `fields`, with a memory limit of 16 MiB.
+async fn run_with_memory_limit(fields: &str) -> Result<v1::ContainerStatus, Status> {
+    let node = Node::start().await;
+    let module = wat::parse_str(format!(r#"(module (memory (export "memory") 1) {fields})"#)).expect("valid WAT");
+    let image = archives::wasm_image(&node, "app", &[("app.wasm", &module)]).await;
+    let (sandbox, _) = node.sandbox("job").await;
+    let resources = v1::LinuxContainerResources { memory_limit_in_bytes: 16 << 20, ..Default::default() };
+
+    let id = node.create(&sandbox, with_resources(container("job", &image, &[]), resources)).await?;
+    node.start_container(&id).await?;
+    Ok(node.wait_for_exit(&id).await)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gc_heap_beyond_the_limit_is_out_of_memory() {
+    let list = r#"(type $bytes (array i8))
+        (type $node (struct (field (ref null $node)) (field (ref $bytes))))
+        (func (export "_start") (local $head (ref null $node))
+            (loop $more
+                (local.set $head (struct.new $node (local.get $head) (array.new_default $bytes (i32.const 100000))))
+                (br $more)))"#;
+
+    let status = run_with_memory_limit(list).await.expect("the container starts");
+
+    assert_eq!((status.exit_code, status.reason.as_str()), (137, "OOMKilled"), "{}", status.message);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_tables_count_against_the_limit_and_a_larger_one_names_its_own() {
+    let tables =
+        |count, elements| format!(r#"{}(func (export "_start"))"#, format!("(table {elements} funcref)").repeat(count));
+
+    assert_eq!(run_with_memory_limit(&tables(1, 1_000_000)).await.expect("a start").exit_code, 0);
+    assert_eq!(run_with_memory_limit(&tables(4, 1_000_000)).await.expect("a start").reason, "OOMKilled");
+    let error = run_with_memory_limit(&tables(1, 2_000_000)).await.expect_err("the table is too large");
+    assert!(error.message().contains("exceeds the limit of 1048576"), "{error}");
+    assert!(!error.message().contains("deserialization"), "{error}");
+}

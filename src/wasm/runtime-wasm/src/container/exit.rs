@@ -1,8 +1,9 @@
 //! The exit status of a container, modelled on that of a process.
 
 use jiff::Timestamp;
-use wasm_capabilities::OutOfMemory;
 use wasmtime::Trap;
+
+use crate::memory::is_out_of_memory;
 
 /// 128 + SIGINT.
 pub(crate) const INTERRUPTED: i32 = 130;
@@ -46,7 +47,7 @@ impl ExitStatus {
     /// Classifies an error that terminated the guest.
     pub(crate) fn from_error(error: &wasmtime::Error) -> Self {
         let message = error.downcast_ref::<Trap>().map_or_else(|| error.root_cause().to_string(), Trap::to_string);
-        if error.is::<OutOfMemory>() {
+        if is_out_of_memory(error) {
             return Self { reason: "OOMKilled", ..Self::new(KILLED, &message) };
         }
         Self::new(ABORTED, &message)

@@ -1,4 +1,4 @@
-//! Charges the growth of an instance's linear memories and GC heap to its account and to the node.
+//! Charges the growth of an instance's linear memories, GC heap and large tables to its account and to the node.
 //!
 //! A denied growth traps. The guest would otherwise see a failed allocation and abort, which looks like any other trap.
 
@@ -6,9 +6,17 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use wasm_capabilities::OutOfMemory;
-use wasmtime::ResourceLimiterAsync;
+use wasmtime::{GcHeapOutOfMemory, ResourceLimiterAsync};
 
 use super::{Account, Footprint, GrowError};
+
+/// The elements of a table that are not charged, which keeps the ledger out of an ordinary instantiation.
+const FREE_TABLE_ELEMENTS: usize = 100_000;
+
+/// Returns whether a denied growth has caused `error`. wasmtime replaces the limiter's error if it was the GC heap's growth.
+pub(crate) fn is_out_of_memory(error: &wasmtime::Error) -> bool {
+    error.is::<OutOfMemory>() || error.is::<GcHeapOutOfMemory<()>>()
+}
 
 /// The resource limiter of one store.
 #[derive(Debug)]
@@ -99,11 +107,19 @@ impl ResourceLimiterAsync for Limiter {
 
     async fn table_growing(
         &mut self,
-        _current: usize,
+        current: usize,
         desired: usize,
         maximum: Option<usize>,
     ) -> wasmtime::Result<bool> {
-        // The pool bounds a table at less than 1 MiB.
-        Ok(maximum.is_none_or(|maximum| desired <= maximum))
+        // The pool's limit is among the maximums.
+        if maximum.is_some_and(|maximum| desired > maximum) {
+            return Ok(false);
+        }
+
+        let elements = desired.saturating_sub(current.max(FREE_TABLE_ELEMENTS));
+        if elements > 0 {
+            self.charge((elements * size_of::<usize>()) as u64).await.map_err(GrowError::into_trap)?;
+        }
+        Ok(true)
     }
 }

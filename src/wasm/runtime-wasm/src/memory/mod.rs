@@ -29,7 +29,7 @@ use self::{
 };
 pub(crate) use self::{
     ledger::{Evictable, GrowError, Policy},
-    limiter::{InstanceLimit, Limiter},
+    limiter::{InstanceLimit, Limiter, is_out_of_memory},
     node::NodeMemory,
 };
 use crate::Limits;

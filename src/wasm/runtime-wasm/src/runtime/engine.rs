@@ -5,10 +5,8 @@
 
 use wasmtime::{Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig};
 
+use super::pool_size::{TABLES_PER_SLOT, table_elements};
 use crate::PoolSize;
-
-/// Spin's limit. wasmtime's default of 20,000 rejects real programs.
-const TABLE_ELEMENTS_MAX: usize = 100_000;
 
 /// Creates an engine, with fewer slots if the kernel rejects the reservation, as strict overcommit does. Returns the actual size too.
 pub(crate) fn new(mut size: PoolSize) -> wasmtime::Result<(Engine, PoolSize)> {
@@ -31,13 +29,13 @@ fn with_pool(PoolSize { slots, slot_bytes }: PoolSize) -> wasmtime::Result<Engin
         .total_gc_heaps(slots)
         .total_component_instances(slots)
         .total_core_instances(slots.saturating_mul(50))
-        .total_tables(slots.saturating_mul(4))
+        .total_tables(slots.saturating_mul(TABLES_PER_SLOT))
         .max_core_instances_per_component(200)
         .max_memories_per_component(20)
         .max_tables_per_component(40)
         .max_memories_per_module(8)
         .max_tables_per_module(8)
-        .table_elements(TABLE_ELEMENTS_MAX)
+        .table_elements(usize::try_from(table_elements(slot_bytes))?)
         .max_core_instance_size(4 << 20)
         .max_component_instance_size(4 << 20)
         .table_keep_resident(64 << 10)

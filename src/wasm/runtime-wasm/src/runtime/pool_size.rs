@@ -15,8 +15,13 @@ const MAPS_PER_SLOT: u32 = 6;
 const MAPS_RESERVED: u32 = 8000;
 /// The kernel's default for `vm.max_map_count`.
 pub const MAX_MAP_COUNT_DEFAULT: u32 = 65_530;
-/// Address space of a slot besides its linear memory: a guard region of 32 MiB, a stack and four tables.
-const SLOT_OVERHEAD_BYTES: u64 = 38 << 20;
+/// Address space of a slot besides its linear memory and its tables: a guard region of 32 MiB, and a stack.
+const SLOT_OVERHEAD_BYTES: u64 = 35 << 20;
+pub(super) const TABLES_PER_SLOT: u32 = 4;
+/// Spin's limit on a table. wasmtime's default of 20,000 rejects real programs.
+const TABLE_ELEMENTS_MIN: u64 = 100_000;
+/// Beyond that, a table has one element for this many bytes of a slot.
+const SLOT_BYTES_PER_TABLE_ELEMENT: u64 = 4096;
 /// The RAM of a small command and its Pod.
 const RAM_PER_SLOT: u64 = 512 << 10;
 /// Each slot adds 5 µs to the runtime's start, which all Pods of the node wait for after a crash. Only running commands
@@ -54,7 +59,8 @@ impl HostLimits {
 
     /// Returns how many slots of `slot_bytes` fit. A quarter of the address space is left to the rest of the process.
     fn slots_of(&self, slot_bytes: u64) -> u32 {
-        let slots = self.address_space / 4 * 3 / slot_bytes.saturating_add(SLOT_OVERHEAD_BYTES);
+        let table_bytes = u64::from(TABLES_PER_SLOT) * table_elements(slot_bytes) * size_of::<usize>() as u64;
+        let slots = self.address_space / 4 * 3 / slot_bytes.saturating_add(SLOT_OVERHEAD_BYTES + table_bytes);
         u32::try_from(slots).unwrap_or(u32::MAX)
     }
 
@@ -66,6 +72,11 @@ impl HostLimits {
         let by_maps = self.max_map_count.saturating_sub(MAPS_RESERVED) / MAPS_PER_SLOT;
         by_memory.min(by_maps).clamp(SLOTS_DEFAULT_MIN, SLOTS_DEFAULT_MAX)
     }
+}
+
+/// Returns the limit on a table in a pool with slots of `slot_bytes`.
+pub(super) fn table_elements(slot_bytes: u64) -> u64 {
+    (slot_bytes / SLOT_BYTES_PER_TABLE_ELEMENT).max(TABLE_ELEMENTS_MIN)
 }
 
 /// Reads `vm.max_map_count`.
@@ -169,7 +180,7 @@ mod tests {
         assert_eq!(choose(host(large, 24 * GIB), None, None), Some((6600, 4096)));
         assert_eq!(choose(host(large, 430 << 20), None, None), Some((1024, 4096)));
         assert_eq!(choose(HostLimits { max_map_count: 14_000, ..host(large, GIB) }, None, None), Some((1000, 4096)));
-        assert_eq!(choose(host(340 * GIB, 430 << 20), None, None), Some((474, 512)));
+        assert_eq!(choose(host(340 * GIB, 430 << 20), None, None), Some((473, 512)));
         assert_eq!(choose(host(8 * GIB, GIB), None, None), Some((37, 128)));
     }
 
@@ -178,7 +189,7 @@ mod tests {
         let host = host(340 * GIB, 8 * GIB);
         assert_eq!(choose(host, Some(50), None), Some((50, 4096)));
         assert_eq!(choose(host, Some(1500), None), Some((1500, 128)));
-        assert_eq!(choose(host, None, Some(4096)), Some((63, 4096)));
+        assert_eq!(choose(host, None, Some(4096)), Some((62, 4096)));
         assert_eq!(choose(host, Some(4000), Some(16)), Some((4000, 16)));
     }
 

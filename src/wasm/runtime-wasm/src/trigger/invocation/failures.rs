@@ -12,7 +12,6 @@ use std::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
-use wasm_capabilities::OutOfMemory;
 use wasmtime::PoolConcurrencyLimitError;
 use wasmtime_wasi::I32Exit;
 
@@ -20,7 +19,11 @@ use super::{
     failure_events::{self, Totals},
     failure_rate,
 };
-use crate::{container::environment::ContainerResources, fairness::OutOfDescriptors, memory::GrowError};
+use crate::{
+    container::environment::ContainerResources,
+    fairness::OutOfDescriptors,
+    memory::{GrowError, is_out_of_memory},
+};
 
 /// Any client can cause a failure, so at most this many of each reason are logged per [`LOG_WINDOW`].
 const LOG_BURST: u32 = 5;
@@ -69,7 +72,7 @@ impl FailureReason {
     fn of(error: &wasmtime::Error) -> Self {
         if error.is::<I32Exit>() {
             Self::Exit
-        } else if error.is::<OutOfMemory>() {
+        } else if is_out_of_memory(error) {
             Self::OutOfMemory
         } else if error.is::<GrowError>() || error.is::<PoolConcurrencyLimitError>() || error.is::<OutOfDescriptors>() {
             Self::Overloaded
