@@ -86,6 +86,40 @@ fn trace_spans_the_ingress_two_components_and_a_database_call() {
 }
 
 #[test]
+fn concurrent_requests_of_one_instance_keep_their_own_traces() {
+    let collector = RecordingServer::start(|_| Some(Vec::new()));
+    let host = collector.address.to_string();
+    let env = [("OTEL_EXPORTER_OTLP_ENDPOINT", &*format!("http://{host}")), ("NOTIFY", &host)];
+    let cluster = Cluster::up();
+    cluster.import("probe-http-p3.wasm", "coracle.local/p3:v1");
+    let port = free_port();
+    let reuse = json!({"coracle.dev/requests-per-instance": "100"});
+    let dir = tempfile::tempdir().unwrap();
+    let mut room = deployment("room", "coracle.local/p3:v1", dir.path(), &reuse, &env);
+    room["spec"]["template"]["spec"]["containers"][0]["ports"] = json!([{"containerPort": port}]);
+    roll_out(&cluster, &room);
+
+    // Each response needs all three requests in the same instance. The paths differ in their zeros.
+    let requests = [("/barrier/3", "a"), ("/barrier/03", "b"), ("/barrier/003", "c")];
+    std::thread::scope(|scope| {
+        for (started, (path, digit)) in requests.into_iter().enumerate() {
+            let logs = || cluster.kubectl(&["logs", "deployment/room"]);
+            cluster.poll(|| Some(logs()).filter(|logs| logs.lines().count() == started).ok_or_else(logs));
+            let mut curl = Command::new("curl");
+            curl.args(["-fsS", "--noproxy", "*", "--max-time", "60", &format!("http://127.0.0.1:{port}{path}"), "-H"]);
+            curl.arg(format!("traceparent: 00-{}-{}-01", digit.repeat(32), digit.repeat(16)));
+            scope.spawn(move || assert_eq!(crate::process::try_run(&mut curl).as_deref(), Ok("together\n")));
+        }
+    });
+
+    for (path, digit) in requests {
+        let call = collector.requests(path).pop().expect("the guest's request");
+        let parent = call.headers()["traceparent"].to_str().unwrap();
+        assert!(parent.starts_with(&format!("00-{}-", digit.repeat(32))), "{path}: {parent}");
+    }
+}
+
+#[test]
 fn guest_telemetry_reaches_a_grpc_collector() {
     let mut command = Command::new("python3");
     command.arg(root().join("tests/e2e/apps/collector.py")).env("PYTHONPATH", root().join(".tools/python"));

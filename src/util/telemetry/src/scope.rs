@@ -1,6 +1,6 @@
 //! The current span of a task.
 
-use std::{fmt::Display, sync::Arc};
+use std::{cell::RefCell, fmt::Display, sync::Arc};
 
 use futures::FutureExt;
 use http::Request;
@@ -12,7 +12,7 @@ use crate::{Span, SpanContext, SpanKind, Tracer};
 const OPEN_SPANS_MAX: usize = 256;
 
 tokio::task_local! {
-    static CURRENT: Option<Arc<Scope>>;
+    static CURRENT: RefCell<Option<Arc<Scope>>>;
 }
 
 /// The tracing state of one request or message.
@@ -33,12 +33,17 @@ impl Scope {
 
     /// Makes `scope` current while `work` is polled.
     pub fn run<F: Future>(scope: Option<Arc<Self>>, work: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(scope, work)
+        CURRENT.scope(RefCell::new(scope), work)
+    }
+
+    /// Replaces the scope of the enclosing [`Self::run`], whose work switches between requests.
+    pub fn switch_to(scope: Option<Arc<Self>>) {
+        let _ = CURRENT.try_with(|current| current.replace(scope));
     }
 
     /// Returns `None` if the task is not traced.
     pub fn current() -> Option<Arc<Self>> {
-        CURRENT.try_with(Clone::clone).ok().flatten()
+        CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
     }
 
     /// Makes a guest's span the parent of new ones.

@@ -45,11 +45,17 @@ impl wasip3::exports::http::handler::Guest for Probe {
             "leak" => loop {
                 black_box(vec![1_u8; 1 << 20]).leak();
             },
-            // Responds once this instance has started that many requests.
+            // Responds once this instance has started that many requests, and has then called the host in `NOTIFY`, if any.
             "barrier" => {
                 println!("waiting");
                 while u64::from(REQUESTS.load(Ordering::Relaxed)) < number {
                     monotonic_clock::wait_for(1_000_000).await;
+                }
+                if let Ok(host) = std::env::var("NOTIFY") {
+                    let (call, _) = Request::new(Fields::new(), None, wit_future::new(|| Ok(None)).1, None);
+                    call.set_scheme(Some(&Scheme::Http)).and(call.set_authority(Some(&host))).expect("a valid host");
+                    call.set_path_with_query(Some(&path)).expect("a valid path");
+                    wasip3::http::client::send(call).await?;
                 }
                 text("together\n")
             }

@@ -2,6 +2,7 @@
 
 use futures::FutureExt;
 use http_body_util::BodyExt;
+use telemetry::Scope;
 use wasmtime::{
     Store,
     component::{Accessor, Instance},
@@ -21,6 +22,7 @@ use super::{
     buffered::{BufferedHandler, BufferedRequest},
     exchange::Responder,
     read_ahead::ReadAhead,
+    spans,
     streams::Occupancy,
 };
 use crate::{
@@ -76,7 +78,13 @@ pub(super) struct Job {
 /// Handles one request, and returns its in-flight marker for work that the guest continues in the background.
 pub(super) async fn call(accessor: &Accessor<InstanceState>, export: &Export, job: Job) -> wasmtime::Result<InFlight> {
     let Job { mut request, responder, in_flight, occupancy: _occupancy } = job;
-    accessor.with(|mut store| store.get().http_hooks.begin_request());
+    accessor.with(|mut store| {
+        let hooks = &mut store.get().http_hooks;
+        hooks.begin_request();
+        if hooks.container.tracer.is_some() {
+            Scope::switch_to(spans::scope(&hooks.container, &request));
+        }
+    });
 
     match export {
         Export::Spin1(handler) => responder.send(Ok(Box::pin(handler.handle(accessor, request)).await?)),

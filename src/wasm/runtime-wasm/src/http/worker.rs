@@ -124,9 +124,13 @@ async fn serve(handler: &Handler, instance: &mut Instance, leases: &Leases, firs
     let Instance { store, http, remaining, .. } = instance;
     let export = &*http.insert(export);
 
+    let is_concurrent = *remaining > 0 && handler.code.is_http_p3();
+    if handler.code.is_http_p3() && handler.callee.invoker.container.tracer.is_some() {
+        store.task_group_hook(spans::ScopeSwitcher::default());
+    }
+
     let calls = async |accessor: &Accessor<InstanceState>| {
-        // A host call does not identify its request, so a traced instance serves one at a time.
-        if *remaining > 0 && handler.code.is_http_p3() && Scope::current().is_none() {
+        if is_concurrent {
             return serve_concurrently(handler, accessor, export, leases, remaining, first).await;
         }
 
