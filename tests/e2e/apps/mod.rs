@@ -7,6 +7,7 @@ mod dead_letters;
 mod manifests;
 mod message_replicas;
 mod mqtt_sessions;
+mod named_imports;
 mod old_abis;
 mod own_stores;
 mod serial_sensor;

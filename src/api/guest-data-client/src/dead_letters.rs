@@ -200,7 +200,7 @@ impl DeadLetters {
             if value == stored {
                 break;
             }
-            let swap = Action::Swap(Swap { expected: Some(stored), value });
+            let swap = Action::Swap(Swap { expected: Some(stored), value, revision: None });
             if self.execute(MESSAGES, &name, swap).await? == Output::Boolean(true) {
                 break;
             }

@@ -138,7 +138,7 @@ pub struct Operation {
     #[prost(string, tag = "2")]
     pub key: String,
     /// `None` if the sender is newer and used an unknown action.
-    #[prost(oneof = "Action", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "Action", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     pub action: Option<Action>,
 }
 
@@ -169,7 +169,7 @@ impl Operation {
         match &self.action {
             None => Err(ValidationError::UnknownAction),
             Some(Action::Set(value)) => check_length("value", value.len(), VALUE_BYTES_MAX),
-            Some(Action::Swap(Swap { expected, value })) => {
+            Some(Action::Swap(Swap { expected, value, .. })) => {
                 check_length("value", value.len().max(expected.as_ref().map_or(0, Bytes::len)), VALUE_BYTES_MAX)
             }
             Some(Action::List(List { after: Some(after) }) | Action::ListBuckets(List { after: Some(after) })) => {
@@ -244,6 +244,9 @@ pub enum Action {
     /// Returns [`Output::Keys`] with the names of the buckets that have keys, and whose names start with [`Operation::bucket`].
     #[prost(message, tag = "12")]
     ListBuckets(List),
+    /// Returns [`Output::Number`] with the revision of the key's last write, or [`Output::Empty`] for a missing key.
+    #[prost(message, tag = "13")]
+    Revision(()),
 }
 
 /// The arguments of [`Action::List`] and [`Action::ListBuckets`].
@@ -263,6 +266,9 @@ pub struct Swap {
     /// The new value.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: Bytes,
+    /// The result of [`Action::Revision`] that the key must have too.
+    #[prost(int64, optional, tag = "3")]
+    pub revision: Option<i64>,
 }
 
 /// The response to a [`Request`].

@@ -127,7 +127,8 @@ fn read_sections(binary: &[u8]) -> Result<Interface, InspectError> {
                     let import = import?;
                     // A type alias needs nothing from the host.
                     if !matches!(import.ty, ComponentTypeRef::Type(TypeBounds::Eq(_))) {
-                        imports.push(import.name.name.to_owned());
+                        let interface = wasm_binary::named_imports::interface(import.name.name, import.name.implements);
+                        imports.push(interface.to_owned());
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! Wasm binaries on their way to a compiler, without wasmtime: the rewriting of old ABIs, and the [`backend`] interface.
+//! Wasm binaries on their way to a compiler, without wasmtime: the rewriting of old ABIs and of named imports, and the [`backend`] interface.
 //!
 //! `wasm-compat` lists those ABIs, and provides their imports at link time.
 
@@ -7,6 +7,7 @@
 pub mod backend;
 pub mod binary;
 mod componentize;
+pub mod named_imports;
 pub mod release_candidates;
 mod spin1;
 #[cfg(test)]
@@ -20,7 +21,7 @@ pub use self::{
 };
 
 /// A part of the cache key for compiled code. It increases whenever [`upgrade`] gives another result for some input.
-pub const REVISION: u32 = 1;
+pub const REVISION: u32 = 2;
 
 /// The reason why a binary cannot be adapted.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +34,7 @@ pub enum Error {
     Componentize(String),
 }
 
-/// Returns the binary to compile in place of `binary`. One that uses only current interfaces is returned as it is.
+/// Returns the binary to compile in place of `binary`. One that needs no change is returned as it is.
 ///
 /// # Errors
 /// Fails if the binary is malformed, or is a handler module that cannot become a component.
@@ -42,5 +43,7 @@ pub fn upgrade(binary: &[u8]) -> Result<Cow<'_, [u8]>, Error> {
     if !wasmparser::Parser::is_component(&binary) {
         return Ok(binary);
     }
+
+    let binary = named_imports::resolve(&binary)?.map_or(binary, Cow::Owned);
     Ok(binary::rename_externs(&binary, |_, name| release_candidates::linkable_name(name))?.map_or(binary, Cow::Owned))
 }

@@ -17,14 +17,16 @@ const KEY_BYTES: usize = 16;
 ///
 /// Every setting that affects generated code belongs here. The runtime adds only the instance allocation strategy.
 ///
-/// The enabled proposals are the defaults of `wasmtime run`: WebAssembly 3.0, atomics and the async component model.
-/// Shared memories stay disabled, as they are there: their growth bypasses the store's memory limit.
+/// The enabled proposals are WebAssembly 3.0, wide arithmetic, atomics, and the features of the component model that WASI depends
+/// on. Shared memories stay disabled, as in `wasmtime run`: their growth bypasses the store's memory limit.
 pub fn engine_config(memory_reservation: u64) -> Config {
     let mut config = Config::new();
     // `runtime-wasm` uses epochs to preempt and stop guests.
     config.epoch_interruption(true);
     // These default to off without their Cargo features. Naming them turns a dropped feature into a build error.
-    config.wasm_threads(true).wasm_exceptions(true).wasm_component_model_async(true).parallel_compilation(true);
+    config.wasm_threads(true).wasm_exceptions(true).parallel_compilation(true);
+    // WASI 0.3.0 depends on the first, and 0.3.1 on the others, whatever wasmtime's defaults are.
+    config.wasm_component_model_async(true).wasm_component_model_map(true).wasm_component_model_implements(true);
     // Backtraces use frame pointers. libgcc aborts if a thread unregisters unwind tables while the process exits.
     config.native_unwind_info(false);
     // A guest's DWARF stays in the file, and is read only when it traps.
@@ -126,21 +128,30 @@ mod tests {
     }
 
     #[test]
-    fn default_proposals_of_wasmtime_compile() {
+    fn proposals_of_webassembly_and_wasi_compile() {
         let engine = Engine::new(&engine_config(MEMORY_RESERVATION_MAX)).expect("an engine");
         for (proposal, text) in [
             ("atomics", "(module (memory 1) (func (drop (i32.atomic.load (i32.const 0)))))"),
             ("exceptions", "(module (tag) (func (try_table (catch_all 0) (throw 0))))"),
             ("gc", "(module (type (struct (field i32))) (func (drop (struct.new_default 0))))"),
             ("memory64 and multi-memory", "(module (memory i64 1) (memory 1))"),
+            (
+                "wide arithmetic",
+                "(module (func (param i64) (result i64 i64) (i64.mul_wide_u (local.get 0) (local.get 0))))",
+            ),
             ("tail calls", "(module (func (return_call 0)))"),
             ("relaxed SIMD", "(module (func (param v128) (drop (i32x4.relaxed_trunc_f32x4_s (local.get 0)))))"),
         ] {
             engine.precompile_module(&wat::parse_str(text).expect(proposal)).expect(proposal);
         }
 
-        let streams = wat::parse_str("(component (type (stream u8)) (type (future)))").expect("valid text");
-        engine.precompile_component(&streams).expect("the async component model");
+        for (feature, text) in [
+            ("async", "(component (type (stream u8)) (type (future)))"),
+            ("maps", "(component (type (map string string)))"),
+            ("named imports", r#"(component (import "a" (implements "b:c/d") (instance)))"#),
+        ] {
+            engine.precompile_component(&wat::parse_str(text).expect(feature)).expect(feature);
+        }
     }
 
     #[test]

@@ -280,6 +280,13 @@ impl Batch<'_, '_> {
             Some(Action::Set(value)) => (Some(value.clone()), Output::Empty(())),
             Some(Action::Delete(())) => (None, Output::Empty(())),
             Some(Action::Swap(Swap { expected, .. })) if *expected != old => return Ok(Output::Boolean(false)),
+            // A change in this transaction has no revision yet.
+            Some(Action::Swap(Swap { revision: Some(expected), .. }))
+                if self.overlay.changes.contains_key(&key)
+                    || crate::read::revision(self.overlay.replica, key.clone())? != Some(*expected) =>
+            {
+                return Ok(Output::Boolean(false));
+            }
             Some(Action::Swap(Swap { value, .. })) => (Some(value.clone()), Output::Boolean(true)),
             Some(Action::Increment(delta)) => match increment(old.as_deref(), *delta) {
                 Ok(sum) => (Some(sum.to_string().into()), Output::Number(sum)),

@@ -79,6 +79,7 @@ pub(crate) fn read(
             None => (Output::Empty(()), 0),
         }),
         Some(Action::Exists(())) => Ok((Output::Boolean(replica.keys(KeyRange::key(key()), 1)?.count > 0), 0)),
+        Some(Action::Revision(())) => Ok((revision(replica, key())?.map_or(Output::Empty(()), Output::Number), 0)),
         Some(Action::List(list)) => list_keys(replica, &layout::bucket(uid, &operation.bucket), list),
         Some(Action::ListBuckets(list)) => list_buckets(replica, uid, &operation.bucket, list),
         Some(Action::IsRunning(())) => {
@@ -87,6 +88,11 @@ pub(crate) fn read(
         }
         _ => Err(StoreError::Invalid("the operation is not a read".to_owned())),
     }
+}
+
+/// Returns the revision of the last write of `key`, or `None` if it is missing.
+pub(crate) fn revision(replica: &Replica, key: Bytes) -> Result<Option<i64>, StoreError> {
+    Ok(replica.keys(KeyRange::key(key), 1)?.kvs.first().map(|entry| entry.mod_revision.cast_signed()))
 }
 
 fn list_keys(replica: &Replica, prefix: &str, list: &List) -> Result<(Output, u64), StoreError> {

@@ -138,6 +138,9 @@ pub trait Host: Send + Sync + 'static {
 
     /// Returns whether the container has `limits.memory`. Otherwise only the node's memory bounds [`Self::reserve`].
     fn has_memory_limit(&self) -> bool;
+
+    /// Returns the node's time, against which entries expire.
+    fn now(&self) -> jiff::Timestamp;
 }
 
 /// Measures a blocking thread's CPU time. It must be used and dropped on that thread.

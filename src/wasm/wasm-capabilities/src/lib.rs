@@ -52,7 +52,7 @@ pub use self::{
     error::ConfigError,
     guest_data::GuestData,
     host::{ContainerContext, Host, OutOfMemory, Reservation, SpinContext, ThreadMeter, Volume},
-    keyvalue::TickClaims,
+    keyvalue::{TickClaims, add_named_store_to_linker},
     sqlite::{SchemaError, SchemaFiles, blocks_other_instances},
 };
 

@@ -254,6 +254,10 @@ impl Host for TestHost {
     fn has_memory_limit(&self) -> bool {
         self.memory_limit.load(Ordering::Relaxed) < usize::MAX
     }
+
+    fn now(&self) -> jiff::Timestamp {
+        component_base::Clock::now(&component_base::SystemClock)
+    }
 }
 
 struct Reserved {

@@ -90,7 +90,11 @@ impl Link for Linkers {
         // wasmtime's `define_unknown_imports_as_traps` matches exact names, so it would also replace WASI 0.2.0.
         let mut stubs = Stubs { engine: component.engine(), resources: Vec::new() };
         for (name, import) in component.component_type().imports(component.engine()) {
-            if is_provided(name) && spin_app::denied_import(name).is_none() {
+            let is_named_store = match import.implements {
+                Some(interface) => wasm_capabilities::add_named_store_to_linker(&mut linker, name, interface)?,
+                None => false,
+            };
+            if is_named_store || (is_provided(name) && spin_app::denied_import(name).is_none()) {
                 stubs.skip(&import.ty);
             } else {
                 stubs.define(&mut linker.root(), name, name, &import.ty)?;

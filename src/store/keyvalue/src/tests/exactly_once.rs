@@ -59,7 +59,13 @@ async fn increments_apply_once_across_agent_and_writer_restarts() {
 #[tokio::test]
 async fn retried_swap_returns_its_first_result() {
     let mut fixture = Fixture::start().await;
-    let swap = || vec![Operation::new(BUCKET, "lock", Action::Swap(Swap { expected: None, value: "mine".into() }))];
+    let swap = || {
+        vec![Operation::new(
+            BUCKET,
+            "lock",
+            Action::Swap(Swap { expected: None, value: "mine".into(), revision: None }),
+        )]
+    };
     let session = Session { id: 1, sequence: 1, since: 0 };
     assert_eq!(outputs(fixture.send(session, swap()).await), [Output::Boolean(true)]);
 

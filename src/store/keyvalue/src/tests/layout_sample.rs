@@ -11,7 +11,7 @@ const SESSION: Session = Session { id: 0xc0ffee, sequence: 5, since: 0 };
 fn sample_batch() -> Vec<Operation> {
     vec![
         Operation::new(BUCKET, "greeting", Action::Set("hello".into())),
-        Operation::new("other", "a/b", Action::Swap(Swap { expected: None, value: "x".into() })),
+        Operation::new("other", "a/b", Action::Swap(Swap { expected: None, value: "x".into(), revision: None })),
         Operation::new(BUCKET, "n", Action::Increment(-42)),
         Operation::new(BUCKET, "greeting", Action::Increment(1)),
     ]

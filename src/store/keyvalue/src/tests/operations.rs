@@ -19,7 +19,7 @@ fn random_write(random: &mut StdRng) -> Operation {
         0 => Action::Set(value),
         1 => Action::Delete(()),
         2 => Action::Increment(random.random_range(-1..=1)),
-        _ => Action::Swap(Swap { expected: random.random_bool(0.7).then_some(expected), value }),
+        _ => Action::Swap(Swap { expected: random.random_bool(0.7).then_some(expected), value, revision: None }),
     };
     Operation::new(["x", "y"].choose(random).unwrap(), ["a", "b", "\0/é"].choose(random).unwrap(), action)
 }
@@ -139,7 +139,7 @@ async fn empty_value_differs_from_a_missing_key() {
     assert_eq!(guest.run("empty", Action::Exists(())).await, Ok(Output::Boolean(true)));
     assert_eq!(guest.run("missing", Action::Exists(())).await, Ok(Output::Boolean(false)));
 
-    let swap = |expected| Action::Swap(Swap { expected, value: "new".into() });
+    let swap = |expected| Action::Swap(Swap { expected, value: "new".into(), revision: None });
     assert_eq!(guest.run("empty", swap(None)).await, Ok(Output::Boolean(false)));
     assert_eq!(guest.run("empty", swap(Some(Bytes::new()))).await, Ok(Output::Boolean(true)));
 }
@@ -156,7 +156,7 @@ async fn concurrent_values_of_the_maximum_size_are_split_into_batches() {
 
     let values = join_all(entries.iter().map(|(key, _)| guest.get(key))).await;
     assert!(values.into_iter().eq(entries.iter().map(|(_, value)| Some(value.clone()))));
-    let swap = Swap { expected: Some(entries[0].1.clone()), value: entries[1].1.clone() };
+    let swap = Swap { expected: Some(entries[0].1.clone()), value: entries[1].1.clone(), revision: None };
     assert_eq!(guest.run(&entries[0].0, Action::Swap(swap)).await, Ok(Output::Boolean(true)));
 }
 

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use cri::log::Stream;
 use disk_quota::DiskQuota;
+use jiff::Timestamp;
 use spin_app::AllowedHosts;
 use tokio::net::TcpStream;
 use wasm_capabilities::{Host, OutOfMemory, Reservation, ThreadMeter};
@@ -84,5 +85,9 @@ impl Host for CapabilityHost {
 
     fn has_memory_limit(&self) -> bool {
         self.container.memory.has_limit()
+    }
+
+    fn now(&self) -> Timestamp {
+        self.container.runtime.config.clock.now()
     }
 }

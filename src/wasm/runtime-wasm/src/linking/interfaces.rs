@@ -145,6 +145,8 @@ fn split_version(name: &str) -> (&str, &str) {
     let Some((interface, version)) = wasm_binary::release_candidates::stable_name(name).split_once('@') else {
         return (name, "");
     };
+    // The label of a named import is build metadata.
+    let version = version.split_once('+').map_or(version, |(version, _)| version);
     if version.contains('-') || version.starts_with("0.0.") {
         return (interface, version);
     }
@@ -188,7 +190,7 @@ mod tests {
 
     #[test]
     fn imports_match_by_compatible_version() {
-        let provided = "wasi:io/poll@0.2.0 wasi:io/poll@0.2.0-rc-2023-10-18 wasi:http/client@0.3.1 wasi_snapshot_preview1::fd_write";
+        let provided = "wasi:io/poll@0.2.0 wasi:io/poll@0.2.0-rc-2023-10-18 wasi:http/client@0.3.1+my-api wasi_snapshot_preview1::fd_write";
         let missing = "wasi_unstable::sock_open wasi:io/poll@0.2.0-rc-2023-12-05 wasi:io/poll@0.20.0 wasi:io/poll wasi:http/client@0.2.0 env::f a@";
 
         assert_eq!(unsupported_imports(&names(&format!("{provided} {missing}"))), names(missing));

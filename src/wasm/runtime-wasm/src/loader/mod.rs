@@ -17,6 +17,7 @@ use images::{
 };
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
+use wasm_binary::named_imports;
 use wasmtime::{
     Engine, ExternType, InstancePre,
     component::{self, types::ComponentItem},
@@ -271,7 +272,9 @@ impl Loader {
         Ok(LinkedProgram {
             _counted: matches!(kind, ProgramKind::Command(..)).then(|| self.commands.clone()),
             kind,
-            imports: imports.map(|(name, _)| name.to_owned()).collect(),
+            imports: imports
+                .map(|(name, import)| named_imports::interface(name, import.implements).to_owned())
+                .collect(),
             exports,
             initial_memory_bytes: initial_memory_bytes(code.memories),
             slots: code.memories.count.max(1),

@@ -24,7 +24,14 @@ pub(crate) enum BackendError {
     InvalidCursor,
     #[error("the values of a batch exceed the limit of {BATCH_BYTES_MAX} bytes")]
     BatchTooLarge,
-    /// Any other failure, such as a timeout or an exceeded quota. A write may have been applied.
+    #[error("only the cluster backend has {0}")]
+    Unsupported(&'static str),
+    #[error("{0}")]
+    Quota(String),
+    /// A write may have been applied.
+    #[error("{0}")]
+    Unavailable(String),
+    /// Any other failure. A write may have been applied.
     #[error("{0}")]
     Other(String),
 }
@@ -68,6 +75,28 @@ pub(crate) trait Backend: Send + Sync {
         expected: Option<&[u8]>,
         value: Vec<u8>,
     ) -> Result<bool, BackendError>;
+
+    /// Returns a number that changes with each write of the key. It is `None` for a missing key, and if the backend has none.
+    async fn revision(&self, _store: &str, _key: &str) -> Result<Option<i64>, BackendError> {
+        Ok(None)
+    }
+
+    /// Like [`Self::compare_and_swap`], and the key must also have `revision`.
+    async fn swap_revision(
+        &self,
+        _store: &str,
+        _key: &str,
+        _expected: &[u8],
+        _revision: i64,
+        _value: Vec<u8>,
+    ) -> Result<bool, BackendError> {
+        Err(BackendError::Unsupported("versions"))
+    }
+
+    /// Returns whether the backend deletes a value whose header has an expiration.
+    fn deletes_expired(&self) -> bool {
+        false
+    }
 
     /// Returns one value per key, in order. Fails with [`BackendError::BatchTooLarge`] before it buffers more than
     /// [`BATCH_BYTES_MAX`].

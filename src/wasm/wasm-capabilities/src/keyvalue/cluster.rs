@@ -107,8 +107,33 @@ impl Backend for ClusterBackend {
         expected: Option<&[u8]>,
         value: Vec<u8>,
     ) -> Result<bool, BackendError> {
-        let swap = Swap { expected: expected.map(Bytes::copy_from_slice), value: value.into() };
+        let swap = Swap { expected: expected.map(Bytes::copy_from_slice), value: value.into(), revision: None };
         boolean(&self.execute(store, key, Action::Swap(swap)).await?)
+    }
+
+    async fn revision(&self, store: &str, key: &str) -> Result<Option<i64>, BackendError> {
+        match self.execute(store, key, Action::Revision(())).await? {
+            Output::Number(revision) => Ok(Some(revision)),
+            Output::Empty(()) => Ok(None),
+            _ => Err(unexpected_output()),
+        }
+    }
+
+    async fn swap_revision(
+        &self,
+        store: &str,
+        key: &str,
+        expected: &[u8],
+        revision: i64,
+        value: Vec<u8>,
+    ) -> Result<bool, BackendError> {
+        let swap =
+            Swap { expected: Some(Bytes::copy_from_slice(expected)), value: value.into(), revision: Some(revision) };
+        boolean(&self.execute(store, key, Action::Swap(swap)).await?)
+    }
+
+    fn deletes_expired(&self) -> bool {
+        true
     }
 
     async fn get_many(&self, store: &str, keys: &[String]) -> Result<Vec<Option<Vec<u8>>>, BackendError> {
@@ -160,6 +185,12 @@ impl From<Error> for BackendError {
         match error {
             Error::Failed(failure) if failure.reason() == Reason::NotACounter => Self::NotACounter,
             Error::Failed(failure) if failure.reason() == Reason::Overflow => Self::Overflow,
+            Error::Failed(failure)
+                if matches!(failure.reason(), Reason::KeyQuota | Reason::ByteQuota | Reason::TotalQuota) =>
+            {
+                Self::Quota(Error::Failed(failure).to_string())
+            }
+            Error::Unavailable(_) | Error::UnknownOutcome(_) => Self::Unavailable(error.to_string()),
             other => Self::Other(other.to_string()),
         }
     }

@@ -1,11 +1,13 @@
-//! Key-value stores: `wasi:keyvalue` and Spin's `key-value`.
+//! Key-value stores: `wasi:keyvalue`, `wasmcloud:keyvalue` and Spin's `key-value`.
 //!
-//! The adapters in [`wasi`] and [`spin`] call a [`Store`], which enforces the limits and calls the Pod's [`Backend`].
+//! The adapters in [`wasi`], [`wasmcloud`] and [`spin`] call a [`Store`], which enforces the limits and calls the Pod's [`Backend`].
 
 mod backend;
 mod cluster;
+mod expiring;
 mod file;
 mod leases;
+mod named;
 mod redis;
 mod spin;
 mod store;
@@ -13,6 +15,7 @@ mod store;
 mod tests;
 mod tick_claims;
 mod wasi;
+mod wasmcloud;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,7 +26,6 @@ use pod_annotations::{
 use spin_app::KeyValueStore;
 use wasmtime::component::Linker;
 
-pub use self::tick_claims::TickClaims;
 use self::{
     backend::STORE_NAME_BYTES_MAX,
     file::FileBackend,
@@ -36,6 +38,7 @@ pub(crate) use self::{
     cluster::ClusterBackend,
     leases::{Holder, Lease, Leases, RELEASE_TIMEOUT, RENEW_INTERVAL},
 };
+pub use self::{named::add_named_store_to_linker, tick_claims::TickClaims};
 use crate::{
     CapabilitiesCtxView, CapabilitiesView, Capability, ConfigError, ContainerContext, HasCapabilities, Host,
     configured, data_dir::DataDir, redis_client::RedisAddress,
@@ -52,6 +55,7 @@ mod bindings {
             "wasi:keyvalue/atomics@0.2.0-draft2.cas": crate::keyvalue::store::Snapshot,
             "fermyon:spin/key-value@2.0.0.store": crate::keyvalue::store::Store,
             "spin:key-value/key-value@3.0.0.store": crate::keyvalue::store::Store,
+            "wasmcloud:keyvalue/types@0.2.0.bucket": crate::keyvalue::store::Store,
         },
     });
 }
@@ -86,6 +90,11 @@ impl Capability for KeyValue {
         "fermyon:spin/key-value",
         "fermyon:spin/key-value@2.0.0",
         "spin:key-value/key-value@3.0.0",
+        "wasmcloud:keyvalue/types@0.2.0",
+        "wasmcloud:keyvalue/store@0.2.0",
+        "wasmcloud:keyvalue/atomics@0.2.0",
+        "wasmcloud:keyvalue/cas@0.2.0",
+        "wasmcloud:keyvalue/batch@0.2.0",
     ];
 
     type InstanceState = StoreHandles;
@@ -108,17 +117,24 @@ impl Capability for KeyValue {
 impl KeyValue {
     fn open(&self, name: &str) -> Result<Store, Error> {
         let name = if name.is_empty() { DEFAULT_STORE } else { name };
-        if self.allowed_stores.as_ref().is_some_and(|allowed| !allowed.iter().any(|store| store == name)) {
+        self.open_as(name, name)
+    }
+
+    /// Opens the store `name` with the permission of the store `label`.
+    fn open_as(&self, label: &str, name: &str) -> Result<Store, Error> {
+        if self.allowed_stores.as_ref().is_some_and(|allowed| !allowed.iter().any(|store| store == label)) {
             return Err(Error::AccessDenied);
         }
 
         if !is_valid_name(name, STORE_NAME_BYTES_MAX) {
             return Err(Error::InvalidStoreName);
         }
-        if let Some(backend) = self.configured_stores.get(name) {
-            return Ok(Store::new(name, backend.clone(), self.host.clone()));
+        match self.configured_stores.get(label) {
+            None => Ok(Store::new(&self.name_in_backend(name)?, self.backend.clone(), self.host.clone())),
+            Some(backend) if name == label => Ok(Store::new(name, backend.clone(), self.host.clone())),
+            // Spin's Redis stores have no prefix that would keep the keys apart.
+            Some(_) => Err(Error::SingleStore(label.to_owned())),
         }
-        Ok(Store::new(&self.name_in_backend(name)?, self.backend.clone(), self.host.clone()))
     }
 
     /// Returns the name of the store that the guest opens as `label`.

@@ -25,6 +25,8 @@ pub(super) enum Error {
         "the store {0} is reserved, or its name has more than {STORE_NAME_BYTES_MAX} bytes; open it by another name"
     )]
     UnavailableStoreName(String),
+    #[error("the runtime configuration gives the import {0} a single store; open it with the empty name")]
+    SingleStore(String),
     #[error("invalid key: expected 1 to {KEY_BYTES_MAX} bytes, got {0}")]
     InvalidKey(usize),
     #[error("a value of {0} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes")]
@@ -58,6 +60,20 @@ impl Store {
         call: impl Future<Output = Result<T, BackendError>>,
     ) -> impl Future<Output = Result<T, BackendError>> {
         telemetry::in_span(name, &[("db.namespace", &self.name)], call)
+    }
+
+    /// Returns the time in milliseconds since the Unix epoch.
+    pub(super) fn now(&self) -> i64 {
+        self.host.now().as_millisecond()
+    }
+
+    pub(super) fn deletes_expired(&self) -> bool {
+        self.backend.deletes_expired()
+    }
+
+    pub(super) async fn revision(&self, key: &str) -> Result<Option<i64>, Error> {
+        check_key(key)?;
+        Ok(self.traced("key-value revision", self.backend.revision(&self.name, key)).await?)
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Error> {
@@ -173,6 +189,16 @@ pub(super) enum Swap {
 }
 
 impl Snapshot {
+    /// Like [`Self::swap`], and the key must also have `revision`. Returns whether the value was replaced.
+    pub(super) async fn swap_revision(self, revision: i64, value: Vec<u8>) -> Result<bool, Error> {
+        let Self { store, key, value: Some(expected), .. } = &self else { return Ok(false) };
+        check_entry(key, &value)?;
+        let _new_value = Charge::of(&store.host, value.len())?;
+
+        let swap = store.backend.swap_revision(&store.name, key, expected, revision, value);
+        Ok(store.traced("key-value compare_and_swap", swap).await?)
+    }
+
     pub(super) async fn swap(self, value: Vec<u8>) -> Result<Swap, Error> {
         let Self { store, key, value: expected, _charge } = self;
         check_entry(&key, &value)?;
