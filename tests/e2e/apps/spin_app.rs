@@ -46,9 +46,30 @@ fn spin_app_is_served_scaled_and_collected() {
     let (_, stderr) = expect_exit(1, &mut cli(&cluster, &["scale", "notes", "3"]));
     assert!(stderr.contains("notes is controlled by SpinApp notes"), "{stderr}");
 
+    cluster.kubectl(&["scale", "spinapp/notes", "--replicas", "3"]);
+    cluster.wait_for("jsonpath={.status.readyReplicas}=3", "spinapp/notes");
+    let scale = cluster.get(&["spinapp/notes", "--subresource", "scale"]);
+    let selector = scale["status"]["selector"].as_str().expect("a selector");
+    assert_eq!(scale["status"]["replicas"], 3);
+    assert_eq!(cluster.kubectl(&["get", "pods", "-l", selector, "-o", "name"]).lines().count(), 3);
+
     cluster.kubectl(&["delete", "spinapp", "notes"]);
     cluster.wait_for("delete", "deployment/notes");
     cluster.wait_for("delete", "service/notes");
+}
+
+#[test]
+fn crd_without_the_scale_subresource_gets_it_at_the_next_start() {
+    const CRD: &str = "crd/spinapps.core.spinkube.dev";
+    let mut cluster = Cluster::server();
+    cluster.wait_for("create", CRD);
+    let removal = r#"[{"op": "remove", "path": "/spec/versions/0/subresources/scale"}]"#;
+    cluster.kubectl(&["patch", CRD, "--type=json", "-p", removal]);
+
+    cluster.stop();
+    cluster.start();
+
+    cluster.wait_for("jsonpath={.spec.versions[0].subresources.scale.specReplicasPath}=.spec.replicas", CRD);
 }
 
 #[test]

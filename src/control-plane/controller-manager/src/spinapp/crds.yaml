@@ -10,7 +10,9 @@
       - name: v1alpha1
         served: true
         storage: true
-        subresources: {status: {}}
+        subresources:
+          status: {}
+          scale: {specReplicasPath: .spec.replicas, statusReplicasPath: .status.replicas, labelSelectorPath: .status.selector}
         additionalPrinterColumns:
           - {name: Ready, type: integer, jsonPath: .status.readyReplicas}
           - {name: Desired, type: integer, jsonPath: .spec.replicas}

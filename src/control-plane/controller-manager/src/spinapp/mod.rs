@@ -16,9 +16,10 @@ use std::{
 use k8s_openapi::api::apps::v1::Deployment;
 use kube::{
     Api, Client, ResourceExt,
-    api::{ApiResource, DynamicObject, GroupVersionKind, PostParams},
+    api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams, PostParams},
 };
 use parking_lot::Mutex;
+use serde_json::json;
 
 use crate::{
     framework::{Context, Key, Outcome, Queue, Recorder, SyncError, spawn_workers},
@@ -104,14 +105,21 @@ impl Controller {
         }
     }
 
-    /// Leaves existing CRDs as they are, since they may be SpinKube's own.
+    /// Creates the CRDs, and updates this controller's own. One with another schema is SpinKube's, and stays as it is.
     async fn install_crds(&self) -> Result<(), SyncError> {
         let kind = GroupVersionKind::gvk("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
         let api = Api::<DynamicObject>::all_with(self.client.clone(), &ApiResource::from_gvk(&kind));
         let crds: Vec<DynamicObject> = yaml::from_str(include_str!("crds.yaml")).expect("the file is valid");
         for crd in crds {
-            if api.get_opt(&crd.name_any()).await?.is_none() {
+            let Some(existing) = api.get_opt(&crd.name_any()).await? else {
                 api.create(&PostParams::default(), &crd).await?;
+                continue;
+            };
+
+            let [current, wanted] = [&existing, &crd].map(|crd| &crd.data["spec"]["versions"]);
+            if current[0]["schema"] == wanted[0]["schema"] && current[0]["subresources"] != wanted[0]["subresources"] {
+                let patch = Patch::Merge(json!({"spec": {"versions": wanted}}));
+                api.patch(&crd.name_any(), &PatchParams::default(), &patch).await?;
             }
         }
         Ok(())

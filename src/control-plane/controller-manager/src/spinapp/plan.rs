@@ -181,6 +181,8 @@ pub fn status(name: &str, executor: &str, deployment: &Value) -> Value {
         "deploymentName": name,
         "serviceName": name,
         "readyReplicas": deployment["readyReplicas"].as_i64().unwrap_or(0),
+        "replicas": deployment["replicas"].as_i64().unwrap_or(0),
+        "selector": format!("{NAME_LABEL}={name}"),
     })
 }
 
