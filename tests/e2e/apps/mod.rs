@@ -6,6 +6,7 @@ mod commands;
 mod dead_letters;
 mod manifests;
 mod message_replicas;
+mod middleware;
 mod mqtt_sessions;
 mod named_imports;
 mod old_abis;

@@ -18,6 +18,16 @@ pub struct Dependency {
     pub export: Option<String>,
     /// The settings of the component that the dependency may use too.
     pub inherits: BTreeSet<Permission>,
+    /// Set for HTTP middleware, which wraps the component instead of satisfying its imports. Stage 0 gets a request first.
+    pub middleware_stage: Option<usize>,
+}
+
+/// Returns the entries of a component's `dependencies` for the middleware `pipeline`.
+pub(crate) fn middleware(pipeline: impl IntoIterator<Item = Dependency>) -> impl Iterator<Item = (String, Dependency)> {
+    let entry = |(stage, dependency): (usize, _)| {
+        (format!("middleware {}", stage + 1), Dependency { middleware_stage: Some(stage), ..dependency })
+    };
+    pipeline.into_iter().enumerate().map(entry)
 }
 
 /// A setting of a component that grants access to something.
@@ -57,7 +67,9 @@ impl Permission {
             | ("wasmcloud:messaging", "consumer") => Self::AllowedOutboundHosts,
             ("wasi:cli", "environment") => Self::Environment,
             ("wasi:filesystem", "preopens") | ("wasi:blobstore" | "wasmcloud:blobstore", "blobstore") => Self::Files,
-            ("fermyon:spin", "key-value") | ("spin:key-value" | "wasi:keyvalue", _) => Self::KeyValueStores,
+            ("fermyon:spin", "key-value") | ("spin:key-value" | "wasi:keyvalue" | "wasmcloud:keyvalue", _) => {
+                Self::KeyValueStores
+            }
             ("fermyon:spin", "sqlite") | ("spin:sqlite", _) => Self::SqliteDatabases,
             ("fermyon:spin", "config" | "variables") | ("spin:variables" | "wasi:config" | "wasmcloud:secrets", _) => {
                 Self::Variables

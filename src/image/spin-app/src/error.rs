@@ -32,17 +32,6 @@ pub enum AppError {
     /// The locked application requires features that this host lacks.
     #[error("the application requires host features that are not supported: {}", .0.join(", "))]
     HostRequirements(Vec<String>),
-    /// A trigger has middleware that was not composed into its component.
-    #[error(
-        "{subject} has middleware that is not composed into it ({}); publish the application with \
-         `spin registry push --compose`, or compose it with `wac plug`", names.join(", ")
-    )]
-    Uncomposed {
-        /// The component or trigger.
-        subject: String,
-        /// The dependency names.
-        names: Vec<String>,
-    },
     /// A field has an invalid value.
     #[error("{subject}: {problem}")]
     Invalid {
@@ -56,15 +45,5 @@ pub enum AppError {
 impl AppError {
     pub(crate) fn invalid(kind: &str, name: &str, problem: impl ToString) -> Self {
         Self::Invalid { subject: format!("{kind} {name:?}"), problem: problem.to_string() }
-    }
-
-    /// Fails if `names`, the middleware of a component or trigger, is not empty.
-    pub(crate) fn reject_middleware<'a>(
-        kind: &str,
-        name: &str,
-        names: impl Iterator<Item = &'a String>,
-    ) -> Result<(), Self> {
-        let names: Vec<String> = names.cloned().collect();
-        if names.is_empty() { Ok(()) } else { Err(Self::Uncomposed { subject: format!("{kind} {name:?}"), names }) }
     }
 }

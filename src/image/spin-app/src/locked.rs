@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 
 use crate::{
     App, AppError, Component, Dependency, EventTrigger, Executor, FileMount, Permission, RouteTarget, Source, Variable,
+    dependency,
     event_trigger::Table,
-    trigger::{self, HttpTrigger},
+    trigger::{self, HttpTrigger, TriggerDependencies},
 };
 
 /// Spin writes inline content without padding.
@@ -21,7 +22,6 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_encode_padding(false).with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 const UNDERSTOOD: [&str; 2] = ["host_requirements", "component_host_requirements"];
-/// Middleware is composed into its component on push. If it was not, the dependency check rejects it.
 const HOST_FEATURES: [&str; 2] = ["local_service_chaining", "middleware"];
 
 #[derive(Deserialize)]
@@ -56,6 +56,7 @@ struct LockedTrigger {
     id: String,
     trigger_type: String,
     trigger_config: Table,
+    /// Spin moves them to the component.
     #[serde(default)]
     trigger_dependencies: BTreeMap<String, IgnoredAny>,
 }
@@ -76,7 +77,7 @@ struct LockedComponent {
     #[serde(default)]
     dependencies: BTreeMap<String, LockedDependency>,
     #[serde(default)]
-    trigger_dependencies: BTreeMap<String, IgnoredAny>,
+    trigger_dependencies: TriggerDependencies<LockedDependency>,
     #[serde(default)]
     host_requirements: BTreeMap<String, Value>,
 }
@@ -132,7 +133,9 @@ impl App {
         let mut routes = Vec::new();
         let mut events = Vec::new();
         for LockedTrigger { id, trigger_type: kind, trigger_config, trigger_dependencies } in locked.triggers {
-            AppError::reject_middleware("trigger", &id, trigger_dependencies.keys())?;
+            if !trigger_dependencies.is_empty() {
+                return Err(AppError::invalid("trigger", &id, "its middleware must be in its component"));
+            }
             if kind == "http" {
                 let route = serde_json::from_value(trigger_config.into());
                 routes.push(route.map_err(|error| AppError::invalid("trigger", &id, error))?);
@@ -281,21 +284,27 @@ impl LockedComponent {
     fn into_model(self) -> Result<Component, AppError> {
         let Self { id, metadata, .. } = self;
         let invalid = |problem: ContentError| AppError::invalid("component", &id, problem);
-        AppError::reject_middleware("component", &id, self.trigger_dependencies.keys())?;
 
         let no_digest = || invalid(ContentError::SourceWithoutDigest);
         let source = Source::Digest(self.source.digest.ok_or_else(no_digest)?);
         let files = self.files.into_iter().map(LockedFile::into_model).collect::<Result<_, _>>().map_err(invalid)?;
 
-        let mut dependencies = BTreeMap::new();
-        for (name, LockedDependency { source, export, inherit }) in self.dependencies {
+        let convert = |LockedDependency { source, export, inherit }| {
             let inherits = match inherit {
                 None => BTreeSet::new(),
                 Some(Inherit::All) => Permission::ALL.into(),
                 Some(Inherit::Some(permissions)) => permissions,
             };
             let source = Source::Digest(source.digest.ok_or_else(no_digest)?);
-            dependencies.insert(name, Dependency { source, export, inherits });
+            Ok::<_, AppError>(Dependency { source, export, inherits, middleware_stage: None })
+        };
+        let pipeline: Vec<_> =
+            self.trigger_dependencies.middleware.into_iter().map(convert).collect::<Result<_, _>>()?;
+        let mut dependencies = BTreeMap::from_iter(dependency::middleware(pipeline));
+        for (name, locked) in self.dependencies {
+            if dependencies.insert(name, convert(locked)?).is_some() {
+                return Err(AppError::invalid("component", &id, "a dependency has the name of its middleware"));
+            }
         }
 
         // Only Spin 1 wrote `allowed_http_hosts`, and it did not restrict database connections.

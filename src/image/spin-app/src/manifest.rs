@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use self::source::{DependencyConfig, SourceConfig};
 use crate::{
-    App, AppError, Build, Component, EventTrigger, Executor, FileMount, Source, Variable,
+    App, AppError, Build, Component, EventTrigger, Executor, FileMount, Source, Variable, dependency,
     event_trigger::Table,
     trigger::{self, HttpTrigger},
 };
@@ -202,6 +202,8 @@ impl ManifestV2 {
             components.push(config.into_model(id, false, &sources)?);
         }
 
+        add_middleware(&mut routes, &mut components, &sources)?;
+
         let base = self.application.trigger.get("http").map_or(Ok(None), trigger::base)?;
         App::assemble(self.application.name, convert_variables(self.variables)?, components, base, routes, events)
     }
@@ -228,6 +230,34 @@ impl ManifestV2 {
         self.component.insert(id.clone(), serde_json::from_value(component)?);
         Ok(id)
     }
+}
+
+/// Moves the middleware of each route into its component. If other routes use that component, the route gets a copy, as in Spin.
+fn add_middleware(
+    routes: &mut [HttpTrigger<String>],
+    components: &mut Vec<Component>,
+    sources: &BTreeMap<String, Source>,
+) -> Result<(), AppError> {
+    let targets: Vec<_> = routes.iter().filter_map(|route| route.component.clone()).collect();
+    for (number, route) in (1..).zip(routes).filter(|(_, route)| !route.dependencies.middleware.is_empty()) {
+        let target = components.iter().position(|component| Some(&component.id) == route.component.as_ref());
+        let Some(mut index) = target else { continue };
+
+        if targets.iter().filter(|id| **id == components[index].id).count() > 1 {
+            let id = format!("{}-for-http-trigger{number}", components[index].id);
+            route.component = Some(id.clone());
+            components.push(Component { id, build: None, ..components[index].clone() });
+            index = components.len() - 1;
+        }
+
+        let mut pipeline = Vec::new();
+        for config in std::mem::take(&mut route.dependencies.middleware) {
+            let config: DependencyConfig = serde_json::from_value(config).map_err(|error| route.invalid(error))?;
+            pipeline.push(config.into_model("middleware", false, sources)?);
+        }
+        components[index].dependencies.extend(dependency::middleware(pipeline));
+    }
+    Ok(())
 }
 
 impl ManifestV1 {

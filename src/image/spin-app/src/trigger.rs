@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize, de::IgnoredAny};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::{AppError, Executor, RouteTarget, event_trigger::Table};
 
@@ -20,7 +21,21 @@ pub(crate) struct HttpTrigger<C> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub executor: Option<Executor>,
     #[serde(default, skip_serializing)]
-    pub dependencies: BTreeMap<String, IgnoredAny>,
+    pub dependencies: TriggerDependencies<Value>,
+}
+
+/// The dependencies of a trigger. Spin knows only middleware.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TriggerDependencies<T> {
+    #[serde(default = "Vec::new")]
+    pub middleware: Vec<T>,
+}
+
+impl<T> Default for TriggerDependencies<T> {
+    fn default() -> Self {
+        Self { middleware: Vec::new() }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -87,11 +102,20 @@ impl HttpTrigger<String> {
                 (None, Some(StaticResponse { status_code: Some(status), headers, body: Some(body) }))
             }
         };
-        Self { id: String::new(), route, component, static_response, executor, dependencies: BTreeMap::new() }
+        Self {
+            id: String::new(),
+            route,
+            component,
+            static_response,
+            executor,
+            dependencies: TriggerDependencies::default(),
+        }
     }
 
     pub fn target(&self) -> Result<RouteTarget, AppError> {
-        AppError::reject_middleware("route", self.route.label(), self.dependencies.keys())?;
+        if !self.dependencies.middleware.is_empty() {
+            return Err(self.invalid("middleware needs a component and manifest version 2"));
+        }
         match (&self.component, &self.static_response) {
             (Some(id), None) => Ok(RouteTarget::Component(id.clone())),
             (None, Some(response)) => response.target().map_err(|problem| self.invalid(problem)),

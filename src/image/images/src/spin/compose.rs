@@ -1,9 +1,11 @@
-//! Composes a component with its `dependencies` into one binary.
+//! Composes a component with its `dependencies` and its middleware into one binary.
 //!
 //! All parts of the result share one instance's host state. A dependency is confined by renaming the imports for which it has no
 //! permission; see [`Dependency::restrict_import`].
 
 use std::{
+    borrow::Cow,
+    cmp::Reverse,
     collections::BTreeMap,
     panic::{AssertUnwindSafe, catch_unwind},
 };
@@ -14,10 +16,16 @@ use wac_graph::{
     CompositionGraph, EncodeOptions, NodeId,
     types::{Package, are_semver_compatible},
 };
-use wasm_binary::binary::{Extern, rename_externs};
+use wasm_binary::{
+    binary::{Extern, rename_externs},
+    named_imports,
+};
 
 use super::{ContentError, SpinError};
 use crate::{files::PROGRAM_BYTES_MAX, layout::detect_format};
+
+/// The interface through which middleware receives a request and passes it on.
+const HANDLER: &str = "wasi:http/handler@0.3.0";
 
 /// The reason why dependencies do not fit a component.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +34,10 @@ pub enum ComposeError {
     NoImport,
     #[error("it does not export {0}")]
     NoExport(String),
+    #[error("middleware must import and export {HANDLER}")]
+    NotMiddleware,
+    #[error("middleware needs a component that exports {HANDLER}")]
+    NoHandler,
     #[error("the component and its dependencies exceed {PROGRAM_BYTES_MAX} bytes")]
     TooLarge,
     #[error("failed to compose: {0}")]
@@ -83,7 +95,7 @@ fn compose_all(
 
     // Entries with the same source and permissions share an instance, since its interfaces may share resource types.
     let mut parts: Vec<(&Dependency, Part)> = Vec::new();
-    for (name, dependency) in dependencies {
+    for (name, dependency) in dependencies.iter().filter(|(_, it)| it.middleware_stage.is_none()) {
         let mut plug = || -> Result<(), ContentError> {
             let is_same =
                 |other: &Dependency| other.source == dependency.source && other.inherits == dependency.inherits;
@@ -95,7 +107,20 @@ fn compose_all(
         };
         plug().map_err(ContentError::dependency(name))?;
     }
-    Ok(composition.encode(&root)?)
+
+    // Each stage wraps the handler of the stages after it.
+    let mut pipeline: Vec<_> = dependencies.iter().filter(|(_, it)| it.middleware_stage.is_some()).collect();
+    pipeline.sort_by_key(|(_, middleware)| Reverse(middleware.middleware_stage));
+    let mut outermost = None;
+    for (name, middleware) in pipeline {
+        let mut wrap = || -> Result<Part, ContentError> {
+            let stage = composition.add(&read(&middleware.source)?, Some(middleware))?;
+            composition.wrap(outermost.as_ref().unwrap_or(&root), &stage)?;
+            Ok(stage)
+        };
+        outermost = Some(wrap().map_err(ContentError::dependency(name))?);
+    }
+    Ok(composition.encode(&root, outermost.as_ref())?)
 }
 
 impl Composition {
@@ -106,6 +131,8 @@ impl Composition {
         }
 
         let binary = wasm_binary::componentize(binary).map_err(invalid)?;
+        let restrict_named = |interface: &str| dependency?.restrict_import(interface);
+        let binary = named_imports::rename(&binary, restrict_named).map_err(invalid)?.map_or(binary, Cow::Owned);
         let restrict = |side, name: &str| dependency.filter(|_| side == Extern::Import)?.restrict_import(name);
         let binary = rename_externs(&binary, restrict).map_err(invalid)?.unwrap_or_else(|| binary.into_owned());
 
@@ -140,9 +167,27 @@ impl Composition {
         Ok(())
     }
 
-    fn encode(mut self, root: &Part) -> Result<Vec<u8>, ComposeError> {
-        for name in &root.exports {
-            let export = self.graph.alias_instance_export(root.node, name).map_err(invalid)?;
+    /// Makes `middleware` pass its requests to `inner`.
+    fn wrap(&mut self, inner: &Part, middleware: &Part) -> Result<(), ComposeError> {
+        let handler = |names: &[String]| names.iter().find(|name| matches(HANDLER, name)).cloned();
+        let import =
+            handler(&middleware.exports).and(handler(&middleware.imports)).ok_or(ComposeError::NotMiddleware)?;
+        let export = handler(&inner.exports).ok_or(ComposeError::NoHandler)?;
+
+        let argument = self.graph.alias_instance_export(inner.node, &export).map_err(invalid)?;
+        self.graph.set_instantiation_argument(middleware.node, &import, argument).map_err(invalid)
+    }
+
+    /// Exports what `root` does, with the handler of its outermost `middleware` in place of its own.
+    fn encode(mut self, root: &Part, middleware: Option<&Part>) -> Result<Vec<u8>, ComposeError> {
+        let own = root.exports.iter().filter(|name| middleware.is_none() || !matches(HANDLER, name));
+        let mut exports: Vec<_> = own.map(|name| (root.node, name)).collect();
+        if let Some(Part { node, exports: names, .. }) = middleware {
+            exports.extend(names.iter().filter(|name| matches(HANDLER, name)).map(|name| (*node, name)));
+        }
+
+        for (node, name) in exports {
+            let export = self.graph.alias_instance_export(node, name).map_err(invalid)?;
             self.graph.export(export, name).map_err(invalid)?;
         }
         self.graph.encode(EncodeOptions::default()).map_err(invalid)

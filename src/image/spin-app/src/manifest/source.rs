@@ -92,6 +92,6 @@ impl DependencyConfig {
             Inherit::All(false) => BTreeSet::new(),
             Inherit::Some(permissions) => permissions,
         };
-        Ok(Dependency { source, export: table.export, inherits })
+        Ok(Dependency { source, export: table.export, inherits, middleware_stage: None })
     }
 }
