@@ -1,10 +1,11 @@
-//! Carries guests' key-value and SQLite requests from a worker to the agent.
+//! Carries guests' key-value, SQLite and topic requests from a worker to the agent.
 //!
 //! ```text
 //!  worker: RelayClient ──► restricted connection ──► agent: serve ──► POST /coracle/v1/keyvalue or sqlite ──► server
 //! ```
 //!
-//! The agent relays each request unchanged, with the node's credentials, and holds no state.
+//! The agent relays each request unchanged, with the node's credentials, and holds no state. Topics are the exception: see
+//! [`topic_log::NodeBroker`].
 
 #![forbid(unsafe_code)]
 
@@ -18,7 +19,7 @@ use futures::{FutureExt, TryFutureExt};
 use guest_data_client::{Dispatch, keyvalue};
 use parking_lot::Mutex;
 use runtime_ipc::{
-    protocol::{Call, Fault, FaultCode, RelayKeyValue, RelaySqlite, Relayed},
+    protocol::{Call, Fault, FaultCode, RelayKeyValue, RelaySqlite, RelayTopics, Relayed},
     restricted::SharedConnector,
     rpc::{CallError, PooledClient, Server},
 };
@@ -68,6 +69,12 @@ impl RelayClient {
     pub async fn sqlite(self: Arc<Self>, request: Bytes) -> (sqlite_proto::Reply, Dispatch) {
         let (response, dispatch) = self.call(&RelaySqlite { request }).await;
         (response.map_or_else(sqlite_proto::Reply::Unavailable, sqlite_proto::Reply::from_response), dispatch)
+    }
+
+    /// Sends a call on an app's topics once.
+    pub async fn topics(self: Arc<Self>, request: topic_log::Request) -> topic_log::Reply {
+        let (response, _) = self.call(&RelayTopics { request }).await;
+        response.map_or_else(topic_log::Reply::Unavailable, topic_log::Reply::from_response)
     }
 
     async fn key_value(self: Arc<Self>, request: Bytes) -> (keyvalue_proto::Reply, Dispatch) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{BLOBSTORE, SQLITE, sqlite::CLUSTER};
+use crate::{BLOBSTORE, SQLITE, TOPICS, sqlite::CLUSTER};
 
 /// The value for data that is deleted with its container.
 pub const TEMPORARY: &str = "temporary";
@@ -33,11 +33,12 @@ impl<'a> Placement<'a> {
     }
 }
 
-/// Makes a Pod use the databases and blobs of `app`, where its annotations would select those of its own workload.
+/// Makes a Pod use the databases, blobs and topics of `app`, where its annotations would select those of its own workload.
 pub fn set_owner(annotations: &mut BTreeMap<String, String>, app: &str) {
     for key in [SQLITE.key, BLOBSTORE.key] {
         if Placement::parse(annotations.get(key).map(String::as_str)) == Placement::Replicated(None) {
             annotations.insert(key.to_owned(), format!("{CLUSTER}:{app}"));
         }
     }
+    annotations.entry(TOPICS.key.to_owned()).or_insert_with(|| app.to_owned());
 }

@@ -59,6 +59,8 @@ pub enum Method {
     Handoff = 10,
     /// [`WrittenFiles`](crate::written_files::WrittenFiles).
     WrittenFiles = 11,
+    /// [`RelayTopics`].
+    RelayTopics = 12,
 }
 
 /// The error that a server returns instead of a response.
@@ -358,7 +360,25 @@ impl Call for RelaySqlite {
     }
 }
 
-/// The result of [`RelayKeyValue`] and [`RelaySqlite`].
+/// To the agent: publishes or reads the messages of an app's topics.
+#[derive(Clone, PartialEq, Message)]
+pub struct RelayTopics {
+    /// The call, which the agent serves itself while it has no server.
+    #[prost(message, required, tag = "1")]
+    pub request: topic_log::Request,
+}
+
+impl Call for RelayTopics {
+    const METHOD: Method = Method::RelayTopics;
+    const BYTES_MAX: usize = topic_log::MESSAGE_BYTES_MAX;
+    type Response = Relayed;
+
+    fn is_allowed_in(&self, namespace: &str) -> bool {
+        self.request.namespace == namespace
+    }
+}
+
+/// The result of [`RelayKeyValue`], [`RelaySqlite`] and [`RelayTopics`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Relayed {
     /// The server's encoded response.

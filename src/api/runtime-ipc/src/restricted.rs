@@ -10,6 +10,7 @@
 //! |---|---|
 //! | Key-value stores, and the leases, dead letters and MQTT salts in them | A restricted connection, for its namespace only |
 //! | Replicated SQLite, with its locks and read leases | The same |
+//! | The topics of its app | The same |
 //! | A [`mesh`](crate::mesh) listener | The same, if the [`published`](crate::published) directory says that one is needed |
 //! | [`ingress_ips`](crate::ingress_ips) | The [`published`](crate::published) directory, read-only |
 //! | Deferred volumes | A request to the runtime: see [`DeferredVolumes::with_writer`](crate::deferred_files::DeferredVolumes::with_writer) |

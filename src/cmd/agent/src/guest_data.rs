@@ -1,17 +1,20 @@
-//! Relays the workers' key-value and SQLite requests to a server, with the node's identity.
+//! Relays the workers' key-value, SQLite and topic requests to a server, with the node's identity.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
+use component_base::SharedEntropy;
+use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use guest_data_relay::CutOff;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
+use prost::Message;
 use runtime_ipc::{
-    protocol::{RelayKeyValue, RelaySqlite},
+    protocol::{RelayKeyValue, RelaySqlite, RelayTopics},
     rpc::Server,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
+use topic_log::NodeBroker;
 use tower::BoxError;
 
 use crate::{connectivity::Connectivity, local_server::ClientSelector};
@@ -20,6 +23,8 @@ use crate::{connectivity::Connectivity, local_server::ClientSelector};
 const KEY_VALUE_IN_FLIGHT_MAX: usize = 16;
 /// The same for SQLite. Up to 16 of them can be waiting for a write lock.
 const SQLITE_IN_FLIGHT_MAX: usize = 32;
+/// The same for topics, without their long polls.
+const TOPICS_IN_FLIGHT_MAX: usize = 16;
 
 /// A response of the API server itself, instead of the service.
 #[derive(Debug, thiserror::Error)]
@@ -53,13 +58,30 @@ const SQLITE: Endpoint = Endpoint {
     unavailable: |cause| sqlite_proto::Reply::Unavailable(cause).into_response(),
 };
 
+const TOPICS: Endpoint = Endpoint {
+    path: topic_log::PATH,
+    response_bytes_max: topic_log::MESSAGE_BYTES_MAX,
+    in_flight_max: TOPICS_IN_FLIGHT_MAX,
+    unavailable: |cause| topic_log::Reply::Unavailable(cause).into_response(),
+};
+
 /// Adds the relays to the agent's socket.
-pub fn serve(server: &Server, clients: ClientSelector, connectivity: Arc<Connectivity>) {
+pub fn serve(server: &Server, clients: ClientSelector, connectivity: Arc<Connectivity>, entropy: SharedEntropy) {
     let key_value = relay(clients.clone(), connectivity.clone(), KEY_VALUE);
     guest_data_relay::serve(server, move |call: RelayKeyValue| key_value(call.request));
 
-    let sqlite = relay(clients, connectivity, SQLITE);
+    let sqlite = relay(clients.clone(), connectivity.clone(), SQLITE);
     guest_data_relay::serve(server, move |call: RelaySqlite| sqlite(call.request));
+
+    let topics = relay(clients, connectivity, TOPICS);
+    let send = move |request: topic_log::Request| {
+        let cut_off = |error: CutOff| topic_log::Reply::Unavailable(error.to_string());
+        topics(request.encode_to_vec().into()).map_ok_or_else(cut_off, topic_log::Reply::from_response).boxed()
+    };
+    let broker = NodeBroker::new(Arc::new(send), entropy);
+    guest_data_relay::serve(server, move |call: RelayTopics| {
+        broker.clone().execute(call.request).map(|reply| Ok(reply.into_response()))
+    });
 }
 
 fn relay(

@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use component_base::Tasks;
+use component_base::{SharedEntropy, Tasks};
 use runtime_ipc::{
     mesh,
     rpc::{AGENT_SOCKET, Peer, Server},
@@ -17,6 +17,7 @@ pub fn start(
     runtime_root: &Path,
     clients: ClientSelector,
     connectivity: Arc<Connectivity>,
+    entropy: SharedEntropy,
     tasks: &Tasks,
 ) -> Option<Server> {
     let (server, serving) = match Server::bind(Peer::Agent, &runtime_root.join(AGENT_SOCKET)) {
@@ -30,7 +31,7 @@ pub fn start(
         tracing::warn!(%error, "failed to clean up after the previous agent");
     }
 
-    crate::guest_data::serve(&server, clients, connectivity);
+    crate::guest_data::serve(&server, clients, connectivity, entropy);
     tasks.spawn("runtime-calls", serving);
     Some(server)
 }

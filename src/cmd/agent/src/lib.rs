@@ -265,7 +265,7 @@ impl Agent {
         let network = network::Context::start(&config, client.clone(), tasks);
         network::host::start(&network, tasks).await?;
         let runtime_root = config.data_dir.path().join(data_dir::RUNTIME);
-        let agent_socket = ipc::start(&runtime_root, uncached, connectivity, tasks);
+        let agent_socket = ipc::start(&runtime_root, uncached, connectivity, config.entropy.clone(), tasks);
         let tunnel = network::tunnel::start(&network, &config, agent_socket.clone(), tasks);
 
         if let Err(error) = kubelet::prepare_tmpfs(&config.data_dir.path().join(data_dir::KUBELET)) {

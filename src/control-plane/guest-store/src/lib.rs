@@ -4,7 +4,7 @@
 //! until a guest first writes.
 //!
 //! ```text
-//!  api          the key-value and SQLite endpoints
+//!  api          the endpoints for key-value stores, SQLite and topics
 //!  records      the keys in the cluster's store that create the group and hold its encryption key
 //!  activation   the cluster's leader writes those records
 //!  replica      opens this server's replica, and opens it again after a failure
@@ -87,6 +87,8 @@ pub struct GuestStore {
     keyvalue_metrics: keyvalue::ServiceMetrics,
     /// The counters of the page store.
     sqlite_metrics: sqlite_store::ServiceMetrics,
+    /// The logs of apps' topics, while this server is the cluster's leader.
+    topics: Arc<topic_log::Broker>,
     tasks: Tasks,
 }
 
@@ -143,6 +145,7 @@ impl GuestStore {
             is_requested: watch::Sender::new(false),
             keyvalue_metrics: keyvalue::ServiceMetrics::register(&config.metrics),
             sqlite_metrics: sqlite_store::ServiceMetrics::register(&config.metrics),
+            topics: topic_log::Broker::new(config.entropy.clone()),
             tasks: component_base::tasks::process().child(),
             config,
         });

@@ -97,7 +97,7 @@ pub async fn stop(monitor: &mut Monitor, job: &Job) {
 
 #[cfg(test)]
 mod tests {
-    use pod_annotations::{BLOBSTORE, SQLITE, sqlite::CLUSTER};
+    use pod_annotations::{BLOBSTORE, SQLITE, TOPICS, sqlite::CLUSTER};
     use serde_json::{from_value, json};
 
     use super::*;
@@ -109,7 +109,8 @@ mod tests {
         let template = from_value(json!({"metadata": metadata, "spec": {"containers": [container]}})).unwrap();
 
         let job = manifest("seed", "shop", &template, &["echo".to_owned(), "$(A)".to_owned()]);
-        let annotations = json!({SQLITE.key: "cluster:shop", BLOBSTORE.key: "cluster:shop", TASK.key: "true"});
+        let annotations =
+            json!({SQLITE.key: "cluster:shop", BLOBSTORE.key: "cluster:shop", TOPICS.key: "shop", TASK.key: "true"});
         let expected = json!({
             "metadata": {"labels": {LABEL: "shop"}, "annotations": annotations},
             "spec": {

@@ -32,7 +32,7 @@ pub fn name_to_record(job: &Job, has_pods: bool) -> Option<&str> {
     (current != name).then_some(name)
 }
 
-/// Gives a new Pod the databases and blobs of the Job's recorded workload, if it has one.
+/// Gives a new Pod the databases, blobs and topics of the Job's recorded workload, if it has one.
 pub fn name_databases(job: &Job, pod: &mut Pod) {
     if let Some(name) = job.annotations().get(JOB_ANNOTATION) {
         placement::set_owner(pod.annotations_mut(), name);

@@ -1,4 +1,4 @@
-//! The handling that both protocols share: limits, authorization and forwarding.
+//! The handling that all protocols share: limits, authorization and forwarding.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 

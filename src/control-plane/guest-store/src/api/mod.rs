@@ -1,5 +1,5 @@
-//! The endpoints through which Wasm guests reach the [`GuestStore`]: `POST /coracle/v1/keyvalue` and
-//! `POST /coracle/v1/sqlite`.
+//! The endpoints through which Wasm guests reach the [`GuestStore`]: `POST /coracle/v1/keyvalue`,
+//! `POST /coracle/v1/sqlite` and `POST /coracle/v1/topics`.
 //!
 //! An agent relays each request of its guests with the node's identity. RBAC admits nodes to the paths, and this module
 //! limits a node to the namespaces of its Pods, and other users to those that RBAC grants. A server forwards what it
@@ -13,6 +13,7 @@ mod endpoint;
 mod forward;
 mod keyvalue;
 mod sqlite;
+mod topics;
 
 use std::sync::Arc;
 
@@ -68,4 +69,5 @@ pub fn routes(config: Config) -> Router {
     Router::new()
         .route(keyvalue_proto::PATH, post(handle::<keyvalue_proto::Request>).with_state(endpoint()))
         .route(sqlite_proto::PATH, post(handle::<sqlite_proto::Request>).with_state(endpoint()))
+        .route(topic_log::PATH, post(handle::<topic_log::Request>).with_state(endpoint()))
 }
