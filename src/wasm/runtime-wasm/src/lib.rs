@@ -54,7 +54,7 @@ pub use self::{
         Mount, MountError,
         devices::{Device, DeviceError, SerialError},
     },
-    http::listener::SharedNamespace,
+    http::{listener::SharedNamespace, live::LiveStats},
     linking::interfaces::{check_exports, unsupported_imports},
     network::{CA_BUNDLES, DnsConfig, NetworkNamespace},
     runtime::{

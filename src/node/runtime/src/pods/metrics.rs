@@ -19,6 +19,8 @@ const LOCAL_REQUESTS: &str = "container_wasm_http_local_requests_total";
 const LATENCY: &str = "container_wasm_http_request_duration_seconds_bucket";
 const DEAD_LETTERS: &str = "container_wasm_dead_letters";
 const DEAD_LETTER_BYTES: &str = "container_wasm_dead_letter_bytes";
+const LIVE_CONNECTIONS: &str = "container_wasm_live_connections";
+const LIVE_INTERRUPTIONS: &str = "container_wasm_live_interruptions_total";
 const INSTANCES: &str = "container_wasm_instances";
 const IMPORTS: &str = "container_wasm_import_info";
 /// The limit on the series of one metric and container, which a worker chooses.
@@ -42,6 +44,12 @@ pub fn metric_descriptors() -> Vec<v1::MetricDescriptor> {
         descriptor(LATENCY, "Requests by the time until the head of their response.", &["le"]),
         descriptor(DEAD_LETTERS, "Dead letters of the container's workload.", &[]),
         descriptor(DEAD_LETTER_BYTES, "Size of the dead letters of the container's workload.", &[]),
+        descriptor(LIVE_CONNECTIONS, "WebSockets, streams and long polls that the runtime holds.", &[]),
+        descriptor(
+            LIVE_INTERRUPTIONS,
+            "Held connections that were closed because they may have missed a message.",
+            &[],
+        ),
         descriptor(INSTANCES, "Live instances.", &[]),
         descriptor(IMPORTS, "Imports, and whether the host provides them.", &["import", "provided"]),
     ];
@@ -122,8 +130,9 @@ fn http_metrics(container: &Container, stats: runtime_wasm::HttpStats, now: i64)
         (SERVER_ERRORS, stats.server_errors),
     ];
     let dead_letters = stats.dead_letters.map(|it| [(DEAD_LETTERS, it.count), (DEAD_LETTER_BYTES, it.bytes)]);
+    let live = stats.live.map(|it| [(LIVE_CONNECTIONS, it.connections), (LIVE_INTERRUPTIONS, it.interruptions)]);
 
-    let unlabelled = requests.into_iter().chain(dead_letters.into_iter().flatten());
+    let unlabelled = requests.into_iter().chain([dead_letters, live].into_iter().flatten().flatten());
     failures.into_iter().chain(unlabelled.map(|(name, value)| metric(container, name, &[], value, now))).collect()
 }
 

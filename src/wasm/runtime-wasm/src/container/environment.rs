@@ -29,7 +29,7 @@ use crate::{
     error::{RuntimeError, SpinComponentError},
     fairness::{PodAccount, PodDescriptors},
     filesystem::{Filesystem, FilesystemSpec, check_host_access},
-    http::AssetsBinding,
+    http::{AssetsBinding, live::Live},
     loader::LinkedProgram,
     memory::{InstanceLimit, MemoryBudget},
     network::{ClientCertificate, NetworkSpec, PodNetwork, TlsClient},
@@ -55,6 +55,7 @@ pub(crate) struct ContainerResources {
     pub tracer: Option<Arc<Tracer>>,
     /// Set by the HTTP server, if the image has static files.
     pub assets: OnceLock<AssetsBinding>,
+    pub live: Live,
     /// Taken when the container starts.
     pub start_warnings: Mutex<Vec<StartEvent>>,
     /// Whether the container has started, and its schema files have not been applied yet.
@@ -109,6 +110,7 @@ impl ContainerResources {
             instance_limit,
             tracer: None,
             assets: OnceLock::new(),
+            live: Live::new(spec),
             start_warnings: Mutex::default(),
             awaits_schema: AtomicBool::new(false),
             dead_letters: Mutex::default(),

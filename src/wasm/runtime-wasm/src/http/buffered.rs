@@ -65,6 +65,16 @@ pub(super) fn prefetch_body(request: http::Request<Incoming>, convert: impl FnOn
     Request::from_parts(head, body)
 }
 
+/// Creates a request of the host itself, and marks it if its body is short.
+pub(super) fn request_with_body(body: Bytes) -> Request {
+    let is_short = body.len() as u64 <= REQUEST_BODY_BYTES_MAX;
+    let mut request = Request::new(full_body(body));
+    if is_short {
+        request.extensions_mut().insert(CompleteBody);
+    }
+    request
+}
+
 /// A request in the interface's format.
 pub(super) struct BufferedRequest {
     head: String,

@@ -2,7 +2,7 @@
 
 use std::{
     convert::Infallible,
-    future::poll_fn,
+    future::{pending, poll_fn},
     net::{Ipv4Addr, SocketAddr},
     pin::pin,
     sync::{Arc, OnceLock, atomic::Ordering},
@@ -20,6 +20,7 @@ use hyper_util::{
     server::conn::auto,
 };
 use net_utils::http_limits::MAX_TARGET_BYTES;
+use parking_lot::Mutex;
 use tokio::{
     io::{self, AsyncWriteExt},
     net::TcpStream,
@@ -35,6 +36,7 @@ use super::{
     connection_memory::{BUFFER_BYTES_MAX, ConnectionMemory, WINDOW_BYTES},
     forwarded::ForwardedProto,
     full_body,
+    live::{self, Outcome, Takeover},
     probe::is_probe,
     server::HttpServer,
     text_response,
@@ -67,6 +69,8 @@ struct Connection {
     forwarded: ForwardedProto,
     /// Decided at the first request.
     offer: OnceLock<Option<Offer>>,
+    /// Set by a request whose connection the runtime holds from then on.
+    takeover: Mutex<Option<Takeover>>,
 }
 
 enum Event {
@@ -77,7 +81,7 @@ enum Event {
 
 /// Serves `stream` until it closes. Dropping the connection cancels its requests.
 pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
-    let _descriptor = match server.invoker.container.descriptors().acquire(Demand::NewWork, 1) {
+    let descriptor = match server.invoker.container.descriptors().acquire(Demand::NewWork, 1) {
         Ok(permit) => permit,
         Err(error) => {
             server.invoker.failures.record(FailureReason::Overloaded, error);
@@ -101,8 +105,16 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
     let forwarded = ForwardedProto::new(&stream, client.ip(), server.trusts_forwarded_proto);
     let socket = Socket::new(stream);
     let activity = Activity::new(socket.clone());
-    let connection =
-        Arc::new(Connection { server, socket, activity, local, client, forwarded, offer: OnceLock::new() });
+    let connection = Arc::new(Connection {
+        server,
+        socket,
+        activity,
+        local,
+        client,
+        forwarded,
+        offer: OnceLock::new(),
+        takeover: Mutex::default(),
+    });
 
     let service = service_fn(|request| connection.clone().handle(request));
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -134,7 +146,7 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
         }
 
         let served = http.as_mut().poll(context);
-        if !memory.follow(&connection.activity) {
+        if !memory.follow(&connection.activity) || connection.takeover.lock().is_some() {
             return Poll::Ready(Ok(()));
         }
         if served.is_ready() || !needs_shutdown {
@@ -147,10 +159,16 @@ pub(super) async fn serve(server: Arc<HttpServer>, stream: TcpStream) {
 
         needs_shutdown = false;
         http.as_mut().graceful_shutdown();
-        http.as_mut().poll(context)
+        let served = http.as_mut().poll(context);
+        if connection.takeover.lock().is_some() { Poll::Ready(Ok(())) } else { served }
     })
     .await
     .unwrap_or_else(|error| tracing::debug!(%error, "connection failed"));
+
+    let takeover = connection.takeover.lock().take();
+    if let Some(takeover) = takeover {
+        takeover.spawn(&connection.server.invoker.container, connection.socket.clone(), descriptor);
+    }
 }
 
 async fn reject(mut stream: TcpStream) -> io::Result<u64> {
@@ -193,7 +211,13 @@ impl Connection {
             self.server.local_requests.fetch_add(1, Ordering::Relaxed);
         }
 
-        let mut response = respond(&self.server, request, self.local, self.client).await;
+        let mut response = match live::respond(&self.server, request, self.local, self.client).await {
+            Outcome::Response(response) => response,
+            Outcome::Takeover(takeover) => {
+                *self.takeover.lock() = Some(takeover);
+                return pending().await;
+            }
+        };
         if let Some(offer) = offer.as_ref().filter(|_| !is_local) {
             offer.add_to(response.headers_mut());
         }

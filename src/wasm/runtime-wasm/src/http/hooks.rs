@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use futures::{FutureExt, TryFutureExt};
 use http::uri::Scheme;
 use spin_app::AllowedHosts;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiHttpHooks, p2, p3};
 
-use super::{AssetsBinding, Chain, Request, Response, spin::LocalTarget};
+use super::{AssetsBinding, Chain, Request, Response, live, spin::LocalTarget};
 use crate::{
     container::environment::{ContainerResources, Environment},
     memory::host_resources::SMALL_BODY_CHUNK_BYTES,
@@ -103,9 +104,17 @@ impl WasiHttpHooks for HttpHooks {
                 let response = chain.call(target, request).await?;
                 Ok((response, Box::new(std::future::ready(Ok(()))) as IoResult))
             }),
+            None if live::is_publish_target(request.uri()) => {
+                let publishing = live::publish(self.container.clone(), request);
+                Box::new(publishing.map(|response| Ok((response, Box::new(std::future::ready(Ok(()))) as IoResult))))
+            }
             None => {
                 let network = self.container.network.clone();
-                Box::new(network.send_request(request, options.unwrap_or_default(), self.component.clone()))
+                let sending = network.send_request(request, options.unwrap_or_default(), self.component.clone());
+                Box::new(sending.map_ok(|(mut response, io)| {
+                    live::remove_instructions(response.headers_mut());
+                    (response, io)
+                }))
             }
         };
 

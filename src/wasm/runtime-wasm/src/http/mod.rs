@@ -4,7 +4,7 @@
 //!   server ──► connection ──► (spin: routing) ──► handler: queueing, retries ──► worker: one instance ──► call
 //! ```
 //!
-//! Requests for an image's static files end in `assets`, before any routing.
+//! Requests for an image's static files end in `assets`, before any routing. `live` holds WebSockets and streams without an instance.
 //!
 //! By default an idle container holds no instance, and each request gets a new one, which takes tens of microseconds.
 //!
@@ -25,6 +25,7 @@ mod handler;
 mod hooks;
 mod lease;
 pub(crate) mod listener;
+pub(crate) mod live;
 mod offers;
 mod probe;
 mod read_ahead;
@@ -60,7 +61,7 @@ pub(crate) fn full_body(bytes: impl Into<Bytes>) -> WasiBody {
 }
 
 /// Builds a response of the host itself.
-fn text_response(status: StatusCode, text: &'static str) -> Response {
+fn text_response(status: StatusCode, text: impl Into<Bytes>) -> Response {
     let mut response = Response::new(full_body(text));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));

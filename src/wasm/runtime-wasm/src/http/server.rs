@@ -141,7 +141,11 @@ impl HttpServer {
 
         // Boxed, because every idle container holds this future. Even a kill drops the listeners before the exit, so that the
         // next container can bind the same addresses.
-        Box::pin(self.invoker.kill.run_until_cancelled(timeout(FIRST_REQUEST_TIMEOUT, self.close(listeners)))).await;
+        let closing = async {
+            let _ = timeout(FIRST_REQUEST_TIMEOUT, self.close(listeners)).await;
+            self.invoker.container.live.closed().await;
+        };
+        Box::pin(self.invoker.kill.run_until_cancelled(closing)).await;
         self.invoker.finish().await
     }
 

@@ -28,6 +28,7 @@ use crate::container::{
     exit::{self, ExitStatus},
     spec::HttpOptions,
 };
+use crate::http::live::LiveStats;
 
 /// Maximum queued and running requests per container, without streams. Further requests fail as [`FailureReason::Overloaded`].
 const IN_FLIGHT_MAX: usize = 8192;
@@ -49,6 +50,8 @@ pub struct HttpStats {
     pub server_errors: u64,
     /// `None` unless a message trigger has counted them.
     pub dead_letters: Option<DeadLetterStats>,
+    /// `None` unless the container has held a connection.
+    pub live: Option<LiveStats>,
 }
 
 /// The dead letters of a container's whole workload.
@@ -119,6 +122,7 @@ impl Invoker {
             failures: self.failures.counts(),
             server_errors: self.failures.server_errors(),
             dead_letters: *self.container.dead_letters.lock(),
+            live: self.container.live.stats(),
         }
     }
 
