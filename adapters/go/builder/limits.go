@@ -13,7 +13,7 @@ import (
 
 const (
 	noSockets   = "needs sockets, which a Go component lacks"
-	noUpgrade   = "takes over connections, as for WebSockets, which a component cannot do"
+	noUpgrade   = "takes over connections, which a component cannot do; it serves WebSockets through GRIP"
 	orContainer = "; if the app uses this, set `target = \"linux\"` in coracle.toml"
 
 	dotenvModule = "github.com/joho/godotenv"

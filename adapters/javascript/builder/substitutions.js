@@ -9,7 +9,7 @@ import { unenvModule } from "./unenv.js";
  * @property {Record<string, string>} [missing] The exports that it lacks, each with a description.
  */
 
-export const WEBSOCKETS = "WebSocket upgrades, which WASI does not support";
+export const WEBSOCKETS = "WebSocket upgrades, for which Wasm has GRIP instead (`coracle new --template chat`)";
 export const DURABLE_OBJECTS = "Durable Objects, which only Cloudflare has";
 
 /**

@@ -17,6 +17,7 @@ use crate::{
     local_ca::LocalCa,
     migrations,
     new::New,
+    publish::Publish,
     run::{Deploy, Run},
     secret, site, sql,
     task::Task,
@@ -55,6 +56,8 @@ pub enum Command {
     /// List, retry and purge the messages whose handler has failed
     #[command(subcommand)]
     DeadLetters(dead_letters::Command),
+    /// Send a message to the WebSockets and streams that an app has subscribed to a topic
+    Publish(Publish),
     /// Publish, promote and roll back the versions that a hub's sites follow
     #[command(subcommand)]
     Channel(channel::Command),
@@ -95,6 +98,7 @@ impl Command {
             Self::Sql(command) => Box::pin(command.run(restore_database)).await?,
             Self::Migrations(command) => Box::pin(command.run()).await?,
             Self::DeadLetters(command) => Box::pin(command.run()).await?,
+            Self::Publish(command) => Box::pin(command.run()).await?,
             Self::Channel(command) => Box::pin(command.run()).await?,
             Self::Site(command) => Box::pin(command.run()).await?,
             Self::Dashboard(command) => Box::pin(command.run()).await?,

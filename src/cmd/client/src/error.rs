@@ -33,6 +33,9 @@ pub enum ClientError {
     /// `coracle kv` failed.
     #[error(transparent)]
     Kv(#[from] crate::kv::KvError),
+    /// `coracle publish` failed.
+    #[error(transparent)]
+    Publish(#[from] crate::publish::PublishError),
     /// `coracle dead-letters` failed.
     #[error(transparent)]
     DeadLetters(#[from] crate::dead_letters::DeadLetterError),

@@ -20,6 +20,7 @@ mod local_ca;
 pub mod migrations;
 mod new;
 pub mod prompt;
+pub mod publish;
 pub mod push;
 mod restore;
 mod run;

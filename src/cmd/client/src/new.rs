@@ -31,6 +31,8 @@ enum Template {
     Python,
     /// net/http server in Go
     Go,
+    /// Chat in TypeScript, with WebSockets that reach all replicas
+    Chat,
     /// HTTP component in Rust on the bindings of WASI 0.2
     RustWasi,
     /// HTTP component in Rust that streams its response with WASI 0.3
@@ -41,7 +43,7 @@ enum Template {
     Sqlite,
     /// Spin application in Rust
     Spin,
-    /// Spin application in Rust that stores MQTT messages in SQLite and serves them
+    /// Spin application in Rust that stores MQTT messages in SQLite, and shows them in a live chart
     Mqtt,
     /// Spin application in Rust that sends a site's MQTT messages to its hub
     Forwarder,
@@ -83,6 +85,11 @@ impl Template {
                 example!("hello-python", ["app.py", "requirements.txt", "test_app.py"], "/.venv\n__pycache__\n")
             }
             Self::Go => example!("hello-go", ["go.mod", "main.go", "main_test.go"], "/hello-go\n"),
+            Self::Chat => example!(
+                "chat-js",
+                ["package.json", "public/chat.js", "public/index.html", "src/index.ts", "tsconfig.json"],
+                "/node_modules\n"
+            ),
             Self::RustWasi => example!("hello-http", ["Cargo.toml", "src/lib.rs"], "/target\n"),
             Self::RustP3 => example!("hello-p3", ["Cargo.toml", "src/lib.rs"], "/target\n"),
             Self::KeyValue => example!("key-value", ["Cargo.toml", "src/lib.rs", "wit/world.wit"], "/target\n"),
@@ -99,6 +106,7 @@ impl Template {
                     "spin.toml",
                     "migrations/0001_readings.sql",
                     "page/Cargo.toml",
+                    "page/src/chart.js",
                     "page/src/lib.rs",
                     "store/Cargo.toml",
                     "store/src/lib.rs"
@@ -185,7 +193,8 @@ mod tests {
 
             let file = project::file::ProjectFile::read(&project.join("coracle.toml"), None).unwrap();
             assert_eq!(file.name.as_deref(), Some("shop"), "{template:?}");
-            let is_adapted = matches!(template, Template::Javascript | Template::Python | Template::Go);
+            let is_adapted =
+                matches!(template, Template::Javascript | Template::Python | Template::Go | Template::Chat);
             let serves_http = !matches!(template, Template::Forwarder);
             assert!(file.settings.health.is_some() || is_adapted || !serves_http, "{template:?}");
         }

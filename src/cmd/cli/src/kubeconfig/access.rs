@@ -208,7 +208,7 @@ fn namespaced_rules() -> Value {
 fn cluster_rules() -> Value {
     json!([
         {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list"]},
-        {"nonResourceURLs": ["/coracle/v1/keyvalue", "/coracle/v1/sqlite"], "verbs": ["post"]},
+        {"nonResourceURLs": ["/coracle/v1/keyvalue", "/coracle/v1/sqlite", "/coracle/v1/topics"], "verbs": ["post"]},
     ])
 }
 

@@ -1,0 +1,3 @@
+module chat-go
+
+go 1.24
