@@ -1,6 +1,10 @@
-//! Stores each number that a sensor publishes on `sensors/NAME`.
+//! Stores each number that a sensor publishes on `sensors/NAME`, and sends it to the open pages.
 
-use spin_sdk::sqlite::{Connection, Value};
+use serde_json::json;
+use spin_sdk::{
+    http::post,
+    sqlite::{Connection, Value},
+};
 
 spin_sdk::wit_bindgen::generate!({
     inline: "package example:store; world store {
@@ -26,8 +30,24 @@ async fn store(sensor: &str, payload: &[u8]) -> Result<(), Box<dyn std::error::E
     let value: f64 = str::from_utf8(payload)?.trim().parse()?;
     let database = Connection::open_default().await?;
     let values = [Value::Text(sensor.to_owned()), Value::Real(value)];
-    database.execute("INSERT INTO readings (sensor, value) VALUES (?, ?)", values).await?.result().await?;
-
+    let insert = "INSERT INTO readings (sensor, value) VALUES (?, ?) RETURNING rowid";
+    let rows = database.execute(insert, values).await?.collect().await?;
     println!("stored {value} from {sensor}");
+
+    // The reading is stored, so a failure here must not cause a retry.
+    if let Some([Value::Integer(id)]) = rows.first().map(|row| &row.values[..])
+        && let Err(error) = publish(*id, sensor, value).await
+    {
+        eprintln!("failed to publish a reading: {error}");
+    }
     Ok(())
+}
+
+/// Sends a server-sent event to every subscriber of the topic `readings`, on all replicas.
+async fn publish(id: i64, sensor: &str, value: f64) -> Result<(), Box<dyn std::error::Error>> {
+    let event = format!("data: {}\n\n", json!([{"id": id, "sensor": sensor, "value": value}]));
+    let body = json!({"items": [{"channel": "readings", "formats": {"http-stream": {"content": event}}}]});
+
+    let status = post("http://live.coracle.internal/publish/", body.to_string()).await?.status();
+    if status.is_success() { Ok(()) } else { Err(status.to_string().into()) }
 }
