@@ -49,6 +49,7 @@ mod kubectl;
 mod kubelet_metrics;
 mod layers;
 mod linux;
+mod live;
 mod load_balancer;
 mod logs;
 mod manifest;

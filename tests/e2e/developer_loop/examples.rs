@@ -1,14 +1,17 @@
 //! Runs each example once. The tutorials' tests cover `hello-http`, `key-value`, `sqlite-orders`, `mqtt-sensors` and `fleet-*`.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, net::SocketAddr, path::Path, process::Command};
+
+use serde_json::{Value, json};
 
 use super::{
     cache_dir, deploy, expect_exit, get,
-    projects::{build_and_deploy, dry_run},
+    projects::{build_and_deploy, copy, dry_run},
 };
 use crate::{
     cluster::{Cluster, coracle, guest, root},
     http,
+    live::{self, Socket},
 };
 
 fn create(project: &Path, template: &str) {
@@ -38,6 +41,55 @@ fn python_template_serves() {
 #[test]
 fn go_template_serves() {
     assert_eq!(greeting("go"), "Hello from Go, test\n");
+}
+
+/// Sends a message from one client to another.
+fn assert_chat_works(address: SocketAddr) {
+    let mut sockets = ["/chat?name=Zo%C3%AB", "/chat"].map(|path| Socket::open(address, path));
+    sockets[0].send("é\r\n\"c:{}");
+
+    for socket in &mut sockets {
+        let message: Value = serde_json::from_str(&socket.next().expect("a message")).expect("JSON");
+        assert_eq!(message, json!({"name": "Zoë", "text": "é\r\n\"c:{}"}));
+    }
+}
+
+fn assert_chat_example_works(example: &str) {
+    let project = tempfile::tempdir().expect("create directory");
+    copy(&root().join("wasm-examples").join(example), project.path());
+    let cluster = Cluster::up();
+    assert_chat_works(build_and_deploy(&cluster, project.path()));
+}
+
+#[test]
+fn chat_template_serves() {
+    let dir = tempfile::tempdir().expect("create directory");
+    let project = dir.path().join("app");
+    create(&project, "chat");
+    let cluster = Cluster::up();
+    let address = build_and_deploy(&cluster, &project);
+    let mut events = live::Response::send(address, "GET /events", &[], "");
+
+    assert_chat_works(address);
+
+    assert!(events.line().starts_with(r#"data: {"name":"Zoë""#));
+    assert!(get(address, "/").contains("chat.js"));
+}
+
+#[test]
+fn python_chat_serves() {
+    assert_chat_example_works("chat-python");
+}
+
+#[test]
+fn go_chat_serves() {
+    assert_chat_example_works("chat-go");
+}
+
+#[test]
+fn rust_chat_serves() {
+    let cluster = Cluster::up();
+    assert_chat_works(deploy(&cluster, &guest("chat-rust.wasm"), &[]));
 }
 
 #[test]

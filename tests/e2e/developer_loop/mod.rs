@@ -20,7 +20,7 @@ mod notes;
 mod notes_api;
 mod ownership;
 mod project_file;
-mod projects;
+pub mod projects;
 mod python_frameworks;
 mod readme;
 mod rollouts;

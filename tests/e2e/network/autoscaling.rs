@@ -222,7 +222,7 @@ fn manifest(name: &str, mut container: Value, mut port: Value) -> String {
     json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()
 }
 
-fn autoscaler(name: &str, metric: &str) -> String {
+pub fn autoscaler(name: &str, metric: &str) -> String {
     let source = json!({
         "describedObject": {"apiVersion": "v1", "kind": "Service", "name": name},
         "metric": {"name": metric},

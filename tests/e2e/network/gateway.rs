@@ -71,6 +71,7 @@ fn gateway_api_routes_requests_while_its_crds_are_installed() {
     }
 
     class_appears_with_the_crds(&lab);
+    assert!(!lab.kubectl(&["get", "namespaces"]).contains("coracle-system"));
     apply(&lab, "Gateway", "default/gateway", &format!("gatewayClassName: coracle{GATEWAY}"));
     apply(&lab, "HTTPRoute", "default/web", ROUTE);
 
@@ -100,7 +101,7 @@ fn deploy(lab: &Lab, namespace: &str, name: &str) {
 }
 
 /// Applies a Gateway API object named `namespace/name`, whose spec is given in YAML.
-pub(super) fn apply(lab: &Lab, kind: &str, name: &str, spec: &str) {
+pub fn apply(lab: &Lab, kind: &str, name: &str, spec: &str) {
     let (_, _, version, _) = CRDS.iter().find(|crd| crd.0 == kind).expect("a known kind");
     let (namespace, name) = name.split_once('/').expect("a namespace");
     let metadata = json!({"namespace": namespace, "name": name});
@@ -109,7 +110,7 @@ pub(super) fn apply(lab: &Lab, kind: &str, name: &str, spec: &str) {
 }
 
 /// The CRDs have no schemas, so the controller cannot rely on their defaults and validation.
-pub(super) fn class_appears_with_the_crds(lab: &Lab) {
+pub fn class_appears_with_the_crds(lab: &Lab) {
     lab.wait_for("create", "ingressclass/coracle");
     let crds = CRDS.map(|(kind, plural, version, scope)| {
         let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
@@ -127,7 +128,6 @@ pub(super) fn class_appears_with_the_crds(lab: &Lab) {
 
     lab.wait_for("create", "gatewayclass/coracle");
     lab.wait_for("condition=Accepted", "gatewayclass/coracle");
-    assert!(!lab.kubectl(&["get", "namespaces"]).contains("coracle-system"));
 }
 
 fn requests_follow_matches_and_weights(lab: &Lab) {

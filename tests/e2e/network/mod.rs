@@ -1,7 +1,7 @@
 //! Tests of the kernel datapath. They run in a [`lab`] of network namespaces and require root.
 
 mod acme;
-mod autoscaling;
+pub mod autoscaling;
 mod blocks;
 mod cloud_provider;
 mod dead_streams;
@@ -9,7 +9,7 @@ mod defaults;
 mod dns;
 mod dual_stack;
 mod failover;
-mod gateway;
+pub mod gateway;
 mod gateway_addresses;
 mod host_network;
 pub mod ingress;
