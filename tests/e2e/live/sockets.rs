@@ -174,6 +174,20 @@ fn sockets_hold_no_instance_and_count_against_the_memory_limit() {
 }
 
 #[test]
+fn overload_delays_the_messages_of_open_sockets_and_drops_none() {
+    let cluster = Cluster::up();
+    // Only a few instances fit.
+    let address = start(&cluster, "echo", &["--memory", "16Mi"]);
+    let mut sockets: Vec<_> = (0..200).map(|_| Socket::open(address, "/room")).collect();
+
+    sockets.iter_mut().for_each(|socket| socket.send("!sleep 250"));
+
+    for socket in &mut sockets {
+        assert_eq!(socket.next().as_deref(), Ok("done"));
+    }
+}
+
+#[test]
 fn dead_client_is_found_by_pings_and_a_silent_one_stays() {
     let cluster = Cluster::up();
     let address = start(&cluster, "echo", &[]);

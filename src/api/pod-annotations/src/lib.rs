@@ -19,7 +19,7 @@ use std::{
     str::FromStr,
 };
 
-use apimachinery::quantity::Quantity;
+use apimachinery::{names::is_dns1123_subdomain, quantity::Quantity};
 
 pub use self::{table::*, unknown::unknown_keys};
 
@@ -93,6 +93,22 @@ impl Value for Size {
     const EXPECTED: &'static str = "a size such as 16Mi";
 }
 
+/// The name of a workload in the Pod's namespace.
+#[derive(Debug, PartialEq, Eq)]
+pub struct AppName(pub String);
+
+impl FromStr for AppName {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        is_dns1123_subdomain(text).is_empty().then(|| Self(text.to_owned())).ok_or(())
+    }
+}
+
+impl Value for AppName {
+    const EXPECTED: &'static str = "the name of an app in the Pod's namespace";
+}
+
 impl Value for Seconds {
     const EXPECTED: &'static str = "a number of seconds";
 }
@@ -123,5 +139,11 @@ mod tests {
             quota("-1").unwrap_err().to_string(),
             r#"annotation coracle.dev/dead-letter-quota: "-1" is not a size such as 16Mi"#
         );
+    }
+
+    #[test]
+    fn app_name_cannot_select_another_namespace() {
+        assert_eq!("chat".parse(), Ok(AppName("chat".to_owned())));
+        assert_eq!("default/chat".parse::<AppName>(), Err(()));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::num::{NonZeroU16, NonZeroU32};
 
-use crate::{Annotation, Seconds, Size, Text};
+use crate::{Annotation, AppName, Seconds, Size, Text};
 
 macro_rules! annotations {
     ($($(#[doc = $effect:literal])+ $name:ident: $type:ty = $key:literal, $values:literal;)+) => {
@@ -33,7 +33,7 @@ annotations! {
     /// With `false`, [calls to components on the same node](../apps/outgoing-http.md#local-calls) stay on TCP
     LOCAL_CALLS: bool = "coracle.dev/local-calls", "`true` (default) or `false`";
     /// Selects the app whose [topics](../apps/live.md#topics) the Pod publishes and subscribes to
-    TOPICS: Text = "coracle.dev/topics", "The name of an app in the namespace; by default the Pod's own workload";
+    TOPICS: AppName = "coracle.dev/topics", "The name of an app in the namespace; by default the Pod's own workload";
     /// Makes their files [config keys](../apps/config.md)
     CONFIG_DIRS: Text = "coracle.dev/config-dirs", "Comma-separated directories on volumes; default `/etc/config`";
     /// Selects the [key-value backend](../apps/key-value.md), and the [owner of the stores](../apps/key-value.md#an-apps-own-stores)

@@ -102,6 +102,10 @@ async fn command(text: &str, request: &HeaderMap) -> Vec<u8> {
             publish(body.into()).await;
             Vec::new()
         }
+        ("!sleep", milliseconds) => {
+            std::thread::sleep(std::time::Duration::from_millis(milliseconds.parse().expect("a number")));
+            event("TEXT", "m:", "done")
+        }
         ("!trap", _) => std::process::abort(),
         _ => event("TEXT", "m:", text),
     }

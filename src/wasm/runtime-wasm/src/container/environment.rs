@@ -110,7 +110,7 @@ impl ContainerResources {
             instance_limit,
             tracer: None,
             assets: OnceLock::new(),
-            live: Live::new(spec),
+            live: Live::new(spec)?,
             start_warnings: Mutex::default(),
             awaits_schema: AtomicBool::new(false),
             dead_letters: Mutex::default(),

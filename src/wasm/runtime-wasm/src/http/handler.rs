@@ -9,6 +9,7 @@ use super::{
     call::Job,
     exchange, failure_response,
     lease::{Lease, Leases, Outcome, Termination},
+    live::SocketEvent,
     offers::{Offer, Offers},
     probe::{self, is_probe},
     replay::ReplayableRequest,
@@ -92,7 +93,10 @@ impl Handler {
         let class = RequestClass { is_probe: is_probe(&request), has_priority: origin == Origin::Kubelet };
 
         // Queued. The request keeps its permit and its in-flight marker across all attempts, so a retry is not admitted twice.
-        let in_flight = invoker.begin_http_request(origin)?;
+        let in_flight = match request.extensions().get::<SocketEvent>() {
+            Some(SocketEvent) => invoker.begin_request()?,
+            None => invoker.begin_http_request(origin)?,
+        };
         let queued_at = Instant::now();
         let queue = pin!(self.callee.acquire_permit(origin));
         let occupancy = Occupancy::new(invoker.wait_in_queue(queued_at, queue).await?);

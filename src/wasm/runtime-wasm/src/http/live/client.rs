@@ -30,7 +30,7 @@ use crate::{
 pub(super) const TOPICS_MAX: usize = 64;
 /// The memory of a subscription besides its strings.
 const SUBSCRIPTION_BYTES: usize = 256;
-/// Half of the requests that a container runs at once. So WebSocket events wait instead of being rejected as an overload.
+/// Half of the requests that a container runs at once, which leaves the others to HTTP clients.
 const EVENT_REQUESTS_MAX: usize = 128;
 /// A drain closes one connection in this time, so that the other replicas can accept them.
 const DRAIN_INTERVAL: Duration = Duration::from_micros(500);

@@ -31,6 +31,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
 use http_body_util::{BodyExt, Limited};
+use pod_annotations::{AppName, InvalidValue, TOPICS};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use topic_log::App;
@@ -53,6 +54,11 @@ use crate::{
 const URL_VARIABLE: &str = "GRIP_URL";
 /// Tells those libraries that a request has passed the proxy. No client can send it, so it needs no signature.
 const SIGNATURE: (HeaderName, HeaderValue) = (HeaderName::from_static("grip-sig"), HeaderValue::from_static("coracle"));
+
+/// The request extension that marks an event of an open WebSocket. An overload delays those and does not reject them, because they are few at
+/// a time, and a socket's last event cannot be repeated.
+#[derive(Clone, Copy)]
+pub(super) struct SocketEvent;
 
 /// A container's part in the live connections of its app.
 pub(crate) struct Live {
@@ -82,17 +88,17 @@ pub struct LiveStats {
 }
 
 impl Live {
-    pub fn new(spec: &ContainerSpec) -> Self {
-        let annotation = |key| spec.pod.annotations.get(key);
-        let name = annotation(pod_annotations::TOPICS.key).or_else(|| annotation(cri::labels::POD_WORKLOAD));
-        let app = App { namespace: spec.pod.namespace.clone(), name: name.unwrap_or(&spec.pod.workload).clone() };
+    pub fn new(spec: &ContainerSpec) -> Result<Self, InvalidValue> {
+        let own = spec.pod.annotations.get(cri::labels::POD_WORKLOAD).unwrap_or(&spec.pod.workload);
+        let name = TOPICS.get(&spec.pod.annotations)?.map_or_else(|| own.clone(), |AppName(name)| name);
+        let app = App { namespace: spec.pod.namespace.clone(), name };
 
         let proxy = match spec.env.iter().rfind(|(name, _)| name == URL_VARIABLE) {
             Some((_, url)) if url.parse::<Uri>().is_ok_and(|url| is_publish_target(&url)) => Proxy::Runtime,
             Some((_, url)) if !url.is_empty() => Proxy::External,
             _ => Proxy::Unnamed,
         };
-        Self { app, proxy, topics: OnceLock::new(), clients: OnceLock::new() }
+        Ok(Self { app, proxy, topics: OnceLock::new(), clients: OnceLock::new() })
     }
 
     /// Returns `None` unless the container has held a connection.
@@ -149,6 +155,8 @@ impl Takeover {
 enum Error {
     #[error("failed to follow the guest's GRIP response: {0}")]
     Protocol(#[from] grip::Error),
+    #[error("the body of the response to a WebSocket event must be empty or have only such events: {0}")]
+    Events(grip::Error),
     #[error("failed to read the guest's GRIP response, of up to {limit} bytes: {0}", limit = outbox::QUEUE_BYTES_MAX)]
     Body(tower::BoxError),
     #[error("a held stream or a WebSocket event cannot have a Content-Encoding; do not compress this response")]

@@ -18,7 +18,7 @@ use crate::{
         buffered::request_with_body,
         connection,
         live::{
-            Error, SIGNATURE,
+            Error, SIGNATURE, SocketEvent,
             client::Client,
             outbox::{End, Usage},
             read_body,
@@ -98,9 +98,13 @@ impl Gateway {
     }
 
     /// Sends one request to the guest.
-    pub fn send(&self, body: Bytes) -> impl Future<Output = Response> + use<> {
+    pub fn send(&self, event: Option<&Event>) -> impl Future<Output = Response> + use<> {
+        let body = event.map(Event::encode).unwrap_or_default();
         let length = body.len();
         let mut request: Request = request_with_body(body);
+        if event != Some(&Event::Open) {
+            request.extensions_mut().insert(SocketEvent);
+        }
         *request.method_mut() = Method::POST;
         *request.uri_mut() = self.uri.clone();
         if self.is_https {
@@ -131,7 +135,7 @@ impl Gateway {
         let invoker = self.server.invoker.clone();
         let _permit = invoker.container.live.clients().event_requests.acquire().await;
         let sent_at = Instant::now();
-        let (mut head, body) = self.send(event.as_ref().map(Event::encode).unwrap_or_default()).await.into_parts();
+        let (mut head, body) = self.send(event.as_ref()).await.into_parts();
 
         let followed = async {
             let body = read_body(&invoker, body).await?;
@@ -174,7 +178,7 @@ impl Gateway {
         }
         self.take_metadata(headers)?;
 
-        while let Some(event) = Event::decode(&mut events)? {
+        while let Some(event) = Event::decode(&mut events).map_err(Error::Events)? {
             match event {
                 Event::Open => {}
                 Event::Message(message) => self.follow_message(message, sent_at)?,

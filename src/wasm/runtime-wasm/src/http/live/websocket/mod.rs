@@ -44,7 +44,7 @@ pub(super) async fn open(
     let (handshake, _) = request.into_parts();
     let client = Client::admit(invoker, Format::WebSocket, true)?;
     let mut gateway = Gateway::new(client, server, &handshake, local, peer)?;
-    let response = gateway.send(Event::Open.encode()).await;
+    let response = gateway.send(Some(&Event::Open)).await;
     let content_type = response.headers().get(header::CONTENT_TYPE);
     if !content_type.is_some_and(|value| value.as_bytes().starts_with(events::CONTENT_TYPE.as_bytes())) {
         return Ok(Outcome::Response(response));
@@ -52,7 +52,7 @@ pub(super) async fn open(
 
     let (mut head, body) = response.into_parts();
     let mut events = read_body(invoker, body).await?;
-    if head.status != StatusCode::OK || Event::decode(&mut events)? != Some(Event::Open) {
+    if head.status != StatusCode::OK || Event::decode(&mut events).map_err(Error::Events)? != Some(Event::Open) {
         let status = if head.status.is_success() { StatusCode::FORBIDDEN } else { head.status };
         return Ok(Outcome::Response(text_response(status, "the app did not accept the WebSocket\n")));
     }

@@ -59,7 +59,9 @@ async fn send(socket: &mut SocketIo, head: Bytes, outbox: &Outbox) -> bool {
     let close = match output::write_outbox(socket, head, outbox).await {
         Ok(End::Close(close)) => close,
         Ok(End::Restart) => Arc::new(Close::new(Some(CloseCode::Restart.into()), "the server is restarting")),
-        Ok(End::Interrupted) => Arc::new(Close::new(Some(CloseCode::Again.into()), "a message may have been missed")),
+        Ok(End::Interrupted) => {
+            Arc::new(Close::new(Some(CloseCode::Again.into()), "the client is too slow, or may have missed a message"))
+        }
         Ok(End::Disconnect | End::Response(_)) | Err(_) => return false,
     };
     output::write(socket, frames::close(&close)).await.is_ok()
