@@ -51,17 +51,22 @@ fn message_that_is_published_while_the_guest_runs_is_not_missed() {
     let cluster = Cluster::up();
     let address = start(&cluster, "feed", &[]);
     let item = |id: &str| json!({"channel": "a", "id": id, "http-stream": {"content": format!("{id}\n")}});
-    let during = json!({"items": [item("1"), item("2")]}).to_string();
+    let during = |ids: [&str; 2]| json!({"items": ids.map(item)}).to_string();
 
     // The first client of a worker starts its feed, and the second finds it running.
-    let mut first = subscribe(address, "a", &[("x-publish", &during)]);
+    let mut first = subscribe(address, "a", &[("x-publish", &during(["1", "2"]))]);
     assert_eq!([first.line(), first.line()], ["1\n", "2\n"]);
-    let mut second = subscribe(address, "a; prev-id=1", &[("x-publish", &during)]);
-    assert_eq!(second.line(), "2\n");
+    let mut second = subscribe(address, "a; prev-id=3", &[("x-publish", &during(["3", "4"]))]);
+    assert_eq!(second.line(), "4\n");
 
     let mut later = subscribe(address, "a", &[]);
-    publish(address, "a", "3");
-    assert_eq!([second.line(), later.line()], ["3\n", "3\n"]);
+    publish(address, "a", "5");
+    assert_eq!([second.line(), later.line()], ["5\n", "5\n"]);
+
+    // A client that returns at once gets what it has missed.
+    let mut resumed = subscribe(address, "a; prev-id=4", &[]);
+    publish(address, "a", "6");
+    assert_eq!([resumed.line(), resumed.line()], ["5\n", "6\n"]);
 }
 
 #[test]

@@ -59,7 +59,7 @@ struct State {
 
 struct Subscriber {
     recipient: Arc<Recipient>,
-    /// The time of the request that subscribed.
+    /// The time of the first message that the subscriber may get.
     since: Instant,
     subscribed_at: Instant,
     previous_id: Option<Box<str>>,
@@ -82,7 +82,8 @@ impl Hub {
         Self { _feed: AbortOnDropHandle::new(executor.spawn(feed(follower, Arc::clone(&state)))), state }
     }
 
-    /// Adds a subscription, which starts with the messages since `since`. An existing one only gets the new filters.
+    /// Adds a subscription, which starts after its previous item if that is recent, and otherwise with the messages since `since`.
+    /// An existing one only gets the new filters.
     pub fn subscribe(&self, recipient: &Arc<Recipient>, subscription: Subscription, since: Instant) {
         let Subscription { topic, previous_id, filters } = subscription;
         let mut state = self.state.lock();
@@ -94,17 +95,23 @@ impl Hub {
             return recipient.outbox.close(End::Interrupted);
         }
 
-        let subscriber = Subscriber {
+        let mut subscriber = Subscriber {
             recipient: recipient.clone(),
             since,
             subscribed_at: Instant::now(),
             previous_id: previous_id.map(Into::into),
             filters: filters.into(),
         };
-        let start = state.recent.partition_point(|delivery| delivery.published_at < since);
-        let missed: Vec<_> = state.recent.range(start..).filter(|delivery| delivery.topic == topic).collect();
-        let known = missed.iter().rposition(|delivery| subscriber.has(delivery)).map_or(0, |index| index + 1);
-        missed[known..].iter().filter_map(|delivery| subscriber.push(delivery, 1)).for_each(Waker::wake);
+        let is_previous = |delivery: &Delivery| delivery.topic == topic && subscriber.has(delivery);
+        let start = match subscriber.previous_id.as_ref().and_then(|_| state.recent.iter().rposition(is_previous)) {
+            Some(previous) => {
+                subscriber.since = since.min(state.recent[previous].published_at);
+                previous + 1
+            }
+            None => state.recent.partition_point(|delivery| delivery.published_at < since),
+        };
+        let missed = state.recent.range(start..).filter(|delivery| delivery.topic == topic);
+        missed.filter_map(|delivery| subscriber.push(delivery, 1)).for_each(Waker::wake);
 
         state.topics.entry(topic).or_default().insert(key(recipient), subscriber);
     }
