@@ -9,6 +9,8 @@ use http::{HeaderMap, HeaderName, StatusCode};
 use crate::{Error, KeepAlive, Subscription, timeout};
 
 const PREFIX: &str = "grip-";
+/// The ingress, like most proxies, waits 60 s for a response. A client whose poll ends early only repeats it.
+const LONG_POLL_MAX: Duration = Duration::from_secs(55);
 /// The header that selects the [`Mode`].
 pub const HOLD: HeaderName = HeaderName::from_static("grip-hold");
 
@@ -73,7 +75,7 @@ impl Instructions {
         }
 
         if let Some(Mode::Response(duration)) = &mut this.mode {
-            *duration = timeout(seconds);
+            *duration = timeout(seconds).min(LONG_POLL_MAX);
         }
         let names: Vec<_> = headers.keys().filter(|name| name.as_str().starts_with(PREFIX)).cloned().collect();
         for name in names {
@@ -199,10 +201,10 @@ mod tests {
         let mode = |pairs: &[_]| take(pairs).unwrap().0.mode;
 
         assert_eq!(mode(&[("grip-hold", "response")]), Some(Mode::Response(Duration::from_secs(55))));
-        assert_eq!(
-            mode(&[("grip-timeout", "9"), ("grip-hold", "response")]),
-            Some(Mode::Response(Duration::from_secs(9)))
-        );
+        for (value, seconds) in [("9", 9), ("65", 55)] {
+            let expected = Mode::Response(Duration::from_secs(seconds));
+            assert_eq!(mode(&[("grip-timeout", value), ("grip-hold", "response")]), Some(expected));
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 
 use crate::{
     Error, check_topic,
@@ -71,19 +71,27 @@ pub fn parse(body: &[u8]) -> Result<Vec<Item>, Error> {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, expecting = "an item with a channel and formats")]
 struct ItemJson {
     channel: String,
     id: Option<String>,
+    /// These two control the reordering of items, which never arrive out of order here.
+    #[serde(default, rename = "prev-id")]
+    _previous_id: IgnoredAny,
+    #[serde(default, rename = "no-seq")]
+    _is_unordered: IgnoredAny,
     #[serde(default)]
     meta: Meta,
-    formats: Option<Formats>,
+    #[serde(default)]
+    formats: Formats,
     /// The libraries write the formats beside the channel.
-    #[serde(flatten)]
-    inline: Formats,
+    ws_message: Option<ActionJson>,
+    http_stream: Option<ActionJson>,
+    http_response: Option<ResponseJson>,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, expecting = "an object of formats")]
 struct Formats {
     ws_message: Option<ActionJson>,
     http_stream: Option<ActionJson>,
@@ -92,7 +100,9 @@ struct Formats {
 
 impl ItemJson {
     fn validate(self) -> Result<Item, Error> {
-        let Formats { ws_message, http_stream, http_response } = self.formats.unwrap_or(self.inline);
+        let ws_message = self.formats.ws_message.or(self.ws_message);
+        let http_stream = self.formats.http_stream.or(self.http_stream);
+        let http_response = self.formats.http_response.or(self.http_response);
         if ws_message.is_none() && http_stream.is_none() && http_response.is_none() {
             return Err(Error::Invalid("item, which needs the format ws-message, http-stream or http-response"));
         }
@@ -136,6 +146,7 @@ enum ActionName {
 }
 
 #[derive(Deserialize)]
+#[serde(expecting = "an object with content, content-bin or action")]
 struct ActionJson {
     #[serde(default)]
     action: ActionName,
@@ -160,7 +171,7 @@ impl ActionJson {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, expecting = "an object with body or body-bin")]
 struct ResponseJson {
     code: Option<Code>,
     /// HTTP/2 has no reason phrase, and clients ignore it.
@@ -223,7 +234,7 @@ mod tests {
     #[test]
     fn formats_are_nested_or_beside_the_channel() {
         let nested = item(json!({"channel": "a", "formats": {"ws-message": {"content-bin": "/w=="}}})).unwrap();
-        let inline = item(json!({"channel": "a", "ws-message": {"content-bin": "/w=="}})).unwrap();
+        let inline = item(json!({"channel": "a", "prev-id": "1", "ws-message": {"content-bin": "/w=="}})).unwrap();
 
         assert_eq!(nested.websocket, Some(Action::Send(Message::new(Kind::Binary, vec![255].into()).unwrap())));
         assert_eq!(nested, inline);
@@ -247,7 +258,8 @@ mod tests {
     fn item_that_cannot_be_delivered_as_written_is_rejected() {
         for json in [
             json!({"channel": "a"}),
-            json!({"channel": "a", "formats": {"ws_message": {"content": "x"}}}),
+            json!({"channel": "a", "formats": {"ws_message": {"content": "x"}, "http-stream": {"content": "x"}}}),
+            json!({"channel": "a", "action": "close", "ws-message": {"content": "x"}}),
             json!({"channel": "a".repeat(257), "ws-message": {"content": "x"}}),
             json!({"channel": "a", "ws-message": {}}),
             json!({"channel": "a", "ws-message": {"type": "text", "content-bin": "/w=="}}),
