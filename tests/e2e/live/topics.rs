@@ -38,17 +38,17 @@ fn command_line_and_tasks_publish() {
     let mut socket = Socket::open(address, "/room");
     let mut stream = subscribe(address, "room", &[]);
 
-    expect_exit(0, &mut cli(&cluster, &["publish", "chat", "room", "--message", "from the CLI"]));
+    expect_exit(0, &mut cli(&cluster, &["publish", "chat", "--topic", "room", "--message", "from the CLI"]));
     assert_eq!(socket.next().unwrap(), "from the CLI");
     assert_eq!([stream.line(), stream.line()], ["data: from the CLI\n", "\n"]);
 
     expect_exit(0, &mut cli(&cluster, &["task", "chat", "--", &items("room", "announced")]));
     assert_eq!(socket.next().unwrap(), "announced");
 
-    let (_, error) = expect_exit(1, &mut cli(&cluster, &["publish", "chta", "room", "--message", "lost"]));
+    let (_, error) = expect_exit(1, &mut cli(&cluster, &["publish", "chta", "--topic", "room", "--message", "lost"]));
     assert!(error.contains("chta"), "{error}");
     let close = r#"{"ws-message": {"action": "close", "code": 4000}}"#;
-    expect_exit(0, &mut cli(&cluster, &["publish", "chat", "room", "--formats", "--message", close]));
+    expect_exit(0, &mut cli(&cluster, &["publish", "chat", "--topic", "room", "--formats", "--message", close]));
     assert_eq!(socket.next(), Err(4000));
 }
 

@@ -20,11 +20,11 @@ use crate::{ClientError, apps::Target};
 
 /// Arguments of `coracle publish`.
 #[derive(Debug, Args)]
-#[command(allow_missing_positional = true)]
 pub struct Publish {
     #[command(flatten)]
     target: Target,
     /// Topic, which GRIP calls a channel
+    #[arg(short, long)]
     topic: String,
     /// Text for WebSockets, event streams and long polls. Defaults to standard input
     #[arg(short, long, value_name = "TEXT", allow_hyphen_values = true)]
@@ -40,7 +40,9 @@ pub struct Publish {
 pub enum PublishError {
     #[error("failed to publish: {0}")]
     Invalid(#[from] grip::Error),
-    #[error("failed to publish: the message has more than {BODY_BYTES_MAX} bytes in all its formats")]
+    #[error(
+        "failed to publish: the message has more than {BODY_BYTES_MAX} bytes in all its formats; pass only one of them with --formats"
+    )]
     TooLarge,
     #[error("failed to publish: {0}")]
     Rejected(String),
