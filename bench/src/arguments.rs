@@ -51,6 +51,8 @@ pub enum Benchmark {
     StaticFiles,
     /// Requests to a replica without and with many idle event streams, and the memory of a stream
     Streams,
+    /// Memory of idle WebSockets and deliveries to all of them, compared with Pushpin and a Node.js server
+    Live,
     /// Deploy times and requests per second in Rust, JavaScript, Python and Go, compared with wasmtime and workerd
     Languages,
     /// Calls per second between two Wasm Pods, through memory and over TCP
@@ -180,6 +182,9 @@ pub struct Arguments {
     /// Number of idle event streams for `streams`
     #[arg(long, default_value_t = 5000, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
     pub streams: usize,
+    /// Number of WebSockets for `live`
+    #[arg(long, default_value_t = 10_000, value_name = "COUNT", value_parser = count(1..=u64::MAX), help_heading = "Sizes")]
+    pub sockets: usize,
     /// Key counts for `key-listing`, in ascending order
     #[arg(long, default_value = "70000,700000", value_delimiter = ',', value_name = "COUNT,...", value_parser = count(1..=10_000_000), help_heading = "Sizes")]
     pub keys: Vec<usize>,

@@ -59,6 +59,7 @@ mod interfaces;
 mod key_listing;
 mod keyvalue;
 mod languages;
+mod live;
 mod load;
 mod machine;
 mod mosquitto;
@@ -159,6 +160,7 @@ fn run(benchmark: Benchmark, arguments: &Arguments, report: &mut Report) -> Resu
         Benchmark::StaticFiles => {
             with_new_cluster(arguments, async |c| static_files::measure(arguments, c, report).await)
         }
+        Benchmark::Live => with_new_cluster(arguments, async |c| live::measure(arguments, c, report).await),
         Benchmark::Streams => with_new_cluster(arguments, async |c| streams::measure(arguments, c, report).await),
         Benchmark::Calls => with_any_cluster(arguments, async |c| calls::measure(arguments, c, report).await),
         Benchmark::Triggers => with_new_cluster(arguments, async |c| triggers::measure(arguments, c, report).await),

@@ -6,9 +6,10 @@ mod kubernetes_node;
 mod link;
 pub mod nginx;
 mod postgres;
+pub mod pushpin;
 mod valkey;
 
-use std::{path::Path, process::Stdio, time::Duration};
+use std::{fs, net::SocketAddr, os::unix::fs::symlink, path::Path, process::Stdio, time::Duration};
 
 use tokio::process::{Child, Command};
 
@@ -22,9 +23,10 @@ pub use self::{
 };
 use crate::{
     Arguments,
-    command::Log,
+    command::{self, Log},
     deadline::{DEADLINE, with_timeout},
     error::BenchError,
+    load,
     processes::Processes,
 };
 
@@ -54,6 +56,11 @@ impl Daemon {
         &self.log
     }
 
+    /// Terminates the process, which lets it stop its children.
+    pub async fn stop(mut self) -> Result<(), BenchError> {
+        command::terminate(&mut self.child).await
+    }
+
     /// Awaits `ready`, and fails with the end of the log if the process exits or the deadline passes.
     pub async fn wait_until<T>(&mut self, ready: impl Future<Output = Result<T, BenchError>>) -> Result<T, BenchError> {
         let what = format!("{} to start", self.name);
@@ -73,6 +80,18 @@ impl Daemon {
         };
         result.map_err(|error| self.log.explain(error))
     }
+}
+
+/// Starts a WebSocket server on Node.js. Its library is a development dependency of the JavaScript adapter.
+pub async fn ws_server(arguments: &Arguments, dir: &Path, address: SocketAddr) -> Result<Daemon, BenchError> {
+    let script = dir.join("ws-server.mts");
+    fs::write(&script, include_str!("../../projects/ws-server.ts")).map_err(BenchError::file(&script))?;
+    let modules = Path::new("adapters/javascript/node_modules");
+    modules.canonicalize().and_then(|it| symlink(it, dir.join("node_modules"))).map_err(BenchError::file(modules))?;
+
+    let mut daemon = Daemon::spawn(arguments, dir, "ws", Command::new("node").arg(script).arg(address.to_string()))?;
+    daemon.wait_until(load::until_ok(address, "/")).await?;
+    Ok(daemon)
 }
 
 /// The processes of `daemons`.

@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use serde_json::json;
 use spin_sdk::{
-    http::{HeaderMap, IntoResponse, Request, Response, body::IncomingBodyExt, get, post},
+    http::{FullBody, HeaderMap, HeaderName, IntoResponse, Request, Response, body::IncomingBodyExt, get, send},
     http_service,
 };
 
@@ -45,10 +45,10 @@ async fn handle(request: Request) -> impl IntoResponse {
 
     for (name, value) in &head.headers {
         if let Some(name) = name.as_str().strip_prefix("x-reply-") {
-            headers.append(name.parse::<spin_sdk::http::HeaderName>().expect("a name"), value.clone());
+            headers.append(name.parse::<HeaderName>().expect("a name"), value.clone());
         }
     }
-    let mut response = Response::new(spin_sdk::http::FullBody::new(Bytes::from(body)));
+    let mut response = Response::new(FullBody::new(Bytes::from(body)));
     *response.status_mut() = status.try_into().expect("a status");
     *response.headers_mut() = headers;
     response
@@ -122,7 +122,10 @@ fn describe(headers: &HeaderMap) -> String {
 
 async fn publish(body: Vec<u8>) -> Reply {
     let proxy = std::env::var("GRIP_URL").unwrap_or_else(|_| "http://live.coracle.internal".to_owned());
-    let (status, _, body) = reply_of(post(format!("{proxy}/publish/"), body).await.expect("a response")).await;
+    // Pushpin requires the length.
+    let request = <Request<()>>::builder().method("POST").uri(format!("{proxy}/publish/"));
+    let request = request.header("content-length", body.len()).body(FullBody::new(Bytes::from(body)));
+    let (status, _, body) = reply_of(send(request.expect("a request")).await.expect("a response")).await;
     (status, HeaderMap::new(), body)
 }
 
