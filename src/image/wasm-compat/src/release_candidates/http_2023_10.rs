@@ -78,9 +78,7 @@ pub(super) fn define_client<T: CompatView>(handler: &mut LinkerInstance<'_, T>) 
             between_bytes_timeout: timeouts.between_bytes.map(duration),
         })?;
 
-        let sent = state.send_request(request, Some(borrow(&options)));
-        state.http().table.delete(options)?;
-        split_trap(sent, |error| error.downcast().map(Error::from))
+        split_trap(state.send_request(request, Some(options)), |error| error.downcast().map(Error::from))
     })
 }
 
