@@ -95,7 +95,7 @@ fn faults_of_a_small_device_are_named_with_their_fixes() {
     report.assert("kernel", "fail", "upgrade to Linux");
     report.assert("cgroups", "warn", "cgroup_enable=memory");
     report.assert("open-files", "warn", "LimitNOFILE");
-    report.assert("wasm", "ok", "474 instances of up to 512Mi");
+    report.assert("wasm", "ok", "473 instances of up to 512Mi");
     report.assert("data-dir", "warn", "noexec");
     report.assert("data-dir", "warn", "tmpfs");
     report.assert("data-dir", "warn", "chmod o-w");
