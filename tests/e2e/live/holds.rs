@@ -70,6 +70,18 @@ fn message_that_is_published_while_the_guest_runs_is_not_missed() {
 }
 
 #[test]
+fn only_client_of_a_worker_gets_the_message_between_its_long_polls() {
+    let cluster = Cluster::up();
+    let address = start(&cluster, "feed", &[]);
+    let item = |id: &str| json!({"channel": "a", "id": id, "http-response": {"body": id}});
+    assert_eq!(publish_body(address, &json!({"items": [item("1"), item("2")]}).to_string()), 200);
+
+    let hold = [("x-reply-grip-hold", "response"), ("x-reply-grip-channel", "a; prev-id=1")];
+
+    assert_eq!(Response::send(address, "GET /", &hold, "").rest(), "2");
+}
+
+#[test]
 fn long_poll_gets_the_first_message_or_the_guests_response() {
     let cluster = Cluster::up();
     let address = start(&cluster, "feed", &[]);

@@ -60,7 +60,7 @@ impl Publish {
         };
         let body = request_body(&self.topic, &message, self.formats)?;
 
-        // A message to a misspelt app would reach nobody.
+        // A message to a misspelt app would reach no client.
         let (namespace, name) = self.target.resolve().await?;
         let client = self.target.scope.cluster.client()?;
         let app = App::get(&client, &namespace, &name).await?;

@@ -175,7 +175,7 @@ pub const EXAMPLES: &[(&str, &[Example])] = &[
     ("migrations list", &[("List the applied and pending migrations of an app", "coracle migrations list notes")]),
     ("migrations restore", &[("Undo its last migrations, and the writes since", "coracle migrations restore notes")]),
     ("publish", &[
-        ("Send a text to the topic room of the app chat", "coracle publish chat --topic room --message hello"),
+        ("Send a message to the topic room of the app chat", "coracle publish chat --topic room --message hello"),
         ("Send a file's JSON to the current directory's app", "cat reading.json | coracle publish --topic readings"),
     ]),
     ("dead-letters list", &[

@@ -103,13 +103,8 @@ impl Hub {
             filters: filters.into(),
         };
         let is_previous = |delivery: &Delivery| delivery.topic == topic && subscriber.has(delivery);
-        let start = match subscriber.previous_id.as_ref().and_then(|_| state.recent.iter().rposition(is_previous)) {
-            Some(previous) => {
-                subscriber.since = since.min(state.recent[previous].published_at);
-                previous + 1
-            }
-            None => state.recent.partition_point(|delivery| delivery.published_at < since),
-        };
+        let previous = subscriber.previous_id.as_ref().and_then(|_| state.recent.iter().rposition(is_previous));
+        let start = previous.unwrap_or_else(|| state.recent.partition_point(|delivery| delivery.published_at < since));
         let missed = state.recent.range(start..).filter(|delivery| delivery.topic == topic);
         missed.filter_map(|delivery| subscriber.push(delivery, 1)).for_each(Waker::wake);
 
@@ -182,9 +177,9 @@ impl State {
             delivery.published_at = delivery.published_at.max(previous.published_at);
         }
 
-        let subscribers = self.topics.get(&delivery.topic);
-        let count = subscribers.map_or(0, HashMap::len);
-        wakers.extend(subscribers.into_iter().flat_map(HashMap::values).filter_map(|it| it.push(&delivery, count)));
+        let subscribers = self.topics.get_mut(&delivery.topic).map(HashMap::values_mut).unwrap_or_default();
+        let count = subscribers.len();
+        wakers.extend(subscribers.filter_map(|subscriber| subscriber.push(&delivery, count)));
         self.recent.push_back(delivery);
         count
     }
@@ -199,15 +194,20 @@ impl State {
 }
 
 impl Subscriber {
-    /// Returns whether the guest has said that the client has this item.
+    /// Returns whether this is the item that the guest has named as the client's last.
     fn has(&self, delivery: &Delivery) -> bool {
         self.previous_id.is_some() && self.previous_id.as_deref() == delivery.id.as_deref()
     }
 
-    fn push(&self, delivery: &Delivery, recipients: usize) -> Option<Waker> {
+    fn push(&mut self, delivery: &Delivery, recipients: usize) -> Option<Waker> {
+        if self.has(delivery) {
+            self.since = self.since.min(delivery.published_at);
+            return None;
+        }
+
         let Recipient { outbox, format, user } = &*self.recipient;
         let skips = |filter: &Filter| user.lock().as_ref().is_some_and(|user| filter.skips(&delivery.meta, user));
-        if delivery.published_at < self.since || self.has(delivery) || self.filters.iter().any(skips) {
+        if delivery.published_at < self.since || self.filters.iter().any(skips) {
             return None;
         }
 

@@ -114,7 +114,7 @@ async fn receive(reader: &mut Reader, gateway: &mut Gateway, outbox: &Outbox, ou
             },
         };
 
-        // A client that is told to reconnect loses none of its own messages. One that the guest has closed gets no further effect.
+        // A client that must reconnect loses none of its own messages. One that the guest has closed gets no further effect.
         if matches!(outbox.end(), None | Some(End::Restart | End::Interrupted)) {
             Box::pin(gateway.deliver(event)).await;
         }
