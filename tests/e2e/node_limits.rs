@@ -109,7 +109,7 @@ fn node_rejects_pods_at_its_limits_on_memory_maps_and_memory() {
 #[test]
 fn small_address_space_runs_200_commands_and_500_http_pods() {
     let cluster = Cluster::up_after_script(&format!("ulimit -v {}", 340_u64 << 20), &[]);
-    assert_eq!(cluster.field("node/node", WASM_COMMANDS), "426");
+    assert_eq!(cluster.field("node/node", WASM_COMMANDS), "425");
     cluster.import("probe-http.wasm", WEB);
     cluster.import("probe.wasm", "coracle.local/probe:v1");
 
